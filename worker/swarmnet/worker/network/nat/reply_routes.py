@@ -22,10 +22,13 @@ _NEW, _DELETE, _GET = 32, 33, 34
 _HEADER: Final = struct.Struct("=4B3xBI")
 """struct fib_rule_hdr without the table, which is also an attribute."""
 _TO, _FROM, _IN_LINK, _GO_TO, _PRIORITY, _MARK, _SUPPRESS, _TABLE, _MASK = 1, 2, 3, 4, 6, 10, 14, 15, 16
-_ORIGIN, _PROTOCOL = 21, 22
+_SUPPRESS_GROUP, _ORIGIN, _PROTOCOL = 13, 21, 22
 _COPIED: Final = frozenset({_TO, _GO_TO, _SUPPRESS, _TABLE, _PROTOCOL})
-_OWN: Final = (_ORIGIN, bytes([85]))
-"""The routing protocol number that identifies swarmnet's rules. No routing daemon uses it."""
+_OWN: Final = frozenset({(_ORIGIN, bytes([2])), (_SUPPRESS_GROUP, struct.pack("=I", 0x736E))})
+"""The attributes of swarmnet's rules. systemd-networkd deletes all foreign rules but `proto kernel`, so a
+group that no link belongs to identifies them instead."""
+_FORMERLY_OWN: Final = (_ORIGIN, bytes([85]))
+"""The routing protocol of the rules up to release 0.5.0."""
 _NEUTRAL: Final = ((_SUPPRESS, b"\xff" * 4), (_IN_LINK, b"lo\0"))
 """Attributes that make no difference to a reply of a host process."""
 _LOOK_UP, _INVERTED, _MAIN_TABLE = 1, 2, 254
@@ -61,9 +64,9 @@ def update(subnets: Sequence[str]) -> dict[str, int]:
             first = max(min(each.priority for each in wanted) - 1, 0)
             families = {each.family for each in wanted}
             wanted += (_to_sandboxes(each, first) for each in subnets if nl.family_of(each) in families)
-        own = [each for each in rules if _OWN in each.attributes]
-        changes = [nl.Message(_DELETE, each.encode()) for each in own if each not in wanted]
-        changes += (nl.Message(_NEW, each.encode(), nl.CREATE) for each in wanted if each not in own)
+        own = [each for each in rules if each.attributes >= _OWN or _FORMERLY_OWN in each.attributes]
+        changes = [nl.Message(_NEW, each.encode(), nl.CREATE) for each in wanted if each not in own]
+        changes += (nl.Message(_DELETE, each.encode()) for each in own if each not in wanted)
         if changes:
             netlink.execute(*changes)
     return marks
@@ -99,12 +102,12 @@ def _copies(rules: Sequence[_Rule], addresses: Iterable[str]) -> tuple[dict[str,
     marks, copies = dict[str, int](), list[_Rule]()
     for mark, (applying, members) in zip(REPLY_MARKS, groups.items(), strict=False):
         marks |= dict.fromkeys(members, mark)
-        selector = {_OWN, (_IN_LINK, f"{EGRESS}\0".encode()), (_MARK, _u32(mark)), (_MASK, _u32(MARK_MASK))}
+        selector = {*_OWN, (_IN_LINK, f"{EGRESS}\0".encode()), (_MARK, _u32(mark)), (_MASK, _u32(MARK_MASK))}
         copies += (each._replace(attributes=each.attributes | selector) for each in applying)
     return marks, copies
 
 
 def _to_sandboxes(cidr: str, priority: int) -> _Rule:
     subnet = ip_network(cidr)
-    attributes = frozenset({_OWN, (_TO, subnet.network_address.packed), (_TABLE, _u32(_MAIN_TABLE))})
+    attributes = frozenset({*_OWN, (_TO, subnet.network_address.packed), (_TABLE, _u32(_MAIN_TABLE))})
     return _Rule(priority, attributes, nl.family_of(cidr), subnet.prefixlen)
