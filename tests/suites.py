@@ -38,6 +38,8 @@ _COMPILED_RAFT: Final = """
 # The slow tests that run every night instead of on every change, and what covers their subjects meanwhile.
 _SMOKES: Final = "bench/test_smoke.py::test_smoke_run_prints_all_figures_and_judges_none"
 _NIGHTLY_FAULTS: Final = "chaos/test_chaos.py drills soak/test_soak.py"  # explore, and the Raft simulation
+_HOST_PROGRAMS: Final = "e2e/test_real_host_programs.py"  # unit/cli/doctor/test_other_firewalls.py
+_E2E: Final = f"e2e -{_HOST_PROGRAMS}"
 _NIGHTLY_ESP: Final = " ".join(
     (
         "e2e/test_encrypting.py",  # kernel/test_live_changes.py, and explore
@@ -123,8 +125,10 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
     ],
     "test-extended": [
         [
-            Part("kernel", f"attack e2e kernel kills -{_ROTATION} {without(_NIGHTLY_ESP)}", "kernel -tools"),
-            Part("e2e", f"e2e {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
+            Part(
+                "kernel", f"attack {_E2E} kernel kills -{_ROTATION} {without(_NIGHTLY_ESP)}", "kernel -tools"
+            ),
+            Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
             Part("datapath", f"attack hitless kernel kills {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("programs", f"engine kv tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("extended", f"unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
@@ -139,6 +143,9 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("nightly-esp", _NIGHTLY_ESP, "kernel"),
             *_BENCH,
             Part("nightly-e2e", _NIGHTLY_E2E),
+            # firewalld needs inet nftables, which user-mode-linux lacks.
+            Part("nightly-firewalls-esp", _HOST_PROGRAMS, "kernel", lab_kernel="qemu"),
+            Part("nightly-firewalls", _HOST_PROGRAMS, "-kernel"),
             Part("nightly-consul", "kv", options="-k consul"),  # the real one; test-extended has a double
             Part("nightly-faults", _NIGHTLY_FAULTS),
             Part("nightly-sim", _NIGHTLY_SIM, labs=0, niceness=4),

@@ -19,7 +19,8 @@ def _locking(descriptor, mode, _count):
 
 def _imitate():
     # These choose their implementation when they are imported, and must keep that of Linux.
-    for name in "asyncio click ctypes grpc.aio http.server requests shutil ssl tarfile uuid".split():
+    early = "asyncio click ctypes grpc.aio http.server requests shutil ssl tarfile uuid"
+    for name in early.split():
         import_module(name)
     missing = "fcntl grp pty pwd resource termios tty uvloop swarmnet.host.system.libc"
     sys.modules.update(dict.fromkeys(missing.split()))
@@ -41,4 +42,4 @@ if __name__ == "__main__":
     _imitate()
     for each in pkgutil.iter_modules(import_module("swarmnet.client").__path__):
         import_module(f"swarmnet.client.{each.name}")
-    exec(sys.argv.pop(1))  # noqa: S102 - the test's own code
+    exec(sys.argv.pop(1))

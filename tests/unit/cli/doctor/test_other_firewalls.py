@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmnet.cli.doctor import other_firewalls
 from swarmnet.cli.doctor.other_firewalls import Host, findings
 from swarmnet.cli.lab import profiles
 from swarmnet.worker.network.overlay.namespaces import Namespaces
@@ -135,6 +136,19 @@ def test_fixes_open_all_ports_and_warn_that_they_are_temporary() -> None:
         assert "lost at the next reload" in warning
         subprocess.run(["sh", "-ec", commands], check=True)
     assert closed() == closed(state="ok") == set()
+
+
+def test_firewalld_service_is_completed_by_a_chosen_vxlan_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    service = Path(__file__).parents[4] / "packaging/firewalld/services/swarmnet.xml"
+    monkeypatch.setattr(other_firewalls, "_FIREWALLD_SERVICE", service)
+    load(table("policy drop").replace("inet filter", "inet firewalld"))
+    ports = {f"{port}/{kind}" for kind, port in re.findall(r'"(\w+)" port="(.+)"', service.read_text())}
+    assert ports | {ESP} == closed() | closed(state="ok")
+    assert next(findings(BOTH._replace(vxlan_port=7789))).fix.split(" && ") == [
+        "firewall-cmd --permanent --add-port=7789/udp",
+        "firewall-cmd --permanent --add-service=swarmnet",
+        "firewall-cmd --reload",
+    ]
 
 
 def test_dropped_esp_is_a_hint_while_the_fallback_can_pass() -> None:
