@@ -29,7 +29,7 @@ from tests.explore.driver.wire import Wire
 from tests.explore.invariants import bystanders, egress, files, kernel, orchestration, packets, reports, slots
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.history import Round, Step
-from tests.explore.model.state import DOCKER_CONTAINERS, Model
+from tests.explore.model.state import DOCKER_CONTAINERS, UNABLE_HOST, Fault, Kind, Model
 
 from swarmnet.lab import Lab
 
@@ -72,8 +72,10 @@ class Episode:
         swarm.command("swarm", "update", f"--dispatcher-heartbeat={plan.setup.heartbeat_s}s")
         if plan.setup.soak:
             hosts.prepare(swarm)
+        if plan.setup.unable:
+            hosts.hide_cgroups(swarm, UNABLE_HOST)
         self.evidence = Evidence(swarm, Observer(swarm), Wire(), random.Random(str(plan)))
-        if plan.setup.engine:  # on a busy machine, the worker's restart for the engine marks it down
+        if plan.setup.engine or plan.setup.unable:  # on a busy machine, the worker's restart marks it down
             self.evidence.read_events()
         if plan.setup.esp:
             self.evidence.wire.capture()

@@ -49,9 +49,10 @@ class Outcome:
     counts: Counter[str]
 
 
-def setup_for(*, managers: int, esp: bool, emulated: bool = False) -> Setup:
-    emulated = emulated or bool(kernel.missing_privilege()) or (esp and not kernel.has_esp())
-    return Setup(managers, esp, emulated, _SLOW_HEARTBEAT_S if emulated else Setup.heartbeat_s)
+def setup_for(*, managers: int, esp: bool, wanted: kernel.Kernel = "auto") -> Setup:
+    chosen = kernel.choose(wanted) if esp or kernel.missing_privilege() else "host"
+    heartbeat_s = Setup.heartbeat_s if chosen == "host" else _SLOW_HEARTBEAT_S
+    return Setup(managers, esp, chosen == "uml", heartbeat_s, qemu=chosen == "qemu")
 
 
 def prepare_lab(setup: Setup, folder: Path) -> list[str]:
@@ -59,7 +60,10 @@ def prepare_lab(setup: Setup, folder: Path) -> list[str]:
     variables = Clocks.build(folder / "clocks", setup.hosts).environment() if setup.soak else {}
     lab = ["env", *map("=".join, variables.items()), str(Path(sys.executable).with_name("swarmnet"))]
     lab += ["lab", "run", f"--host={OUTSIDE}", f"--logs={folder}"]
-    lab += [f"--kernel={'uml' if setup.emulated else 'host'}", f"--managers={setup.managers}"]
+    lab += [
+        f"--kernel={'uml' if setup.emulated else 'qemu' if setup.qemu else 'host'}",
+        f"--managers={setup.managers}",
+    ]
     lab += ["--layout=home-router"] * setup.router
     is_small = setup.managers == 1
     return [*lab, f"--workers={setup.worker_count - is_small}", *["--with-worker"] * is_small]
@@ -123,7 +127,7 @@ def _plans(arguments: argparse.Namespace) -> Iterator[tuple[str, Plan]]:
         esp = {"all": True, "none": False, "some": seed % 5 == 0}[arguments.esp]
         setup = setup_for(managers=1 if seed % 2 else 3, esp=esp and not arguments.engine)
         setup = replace(setup, engine=arguments.engine, live_restore=arguments.engine and seed % 3 == 0)
-        setup = replace(setup, router=setup.esp and seed % 3 == 0)
+        setup = replace(setup, router=setup.esp and seed % 3 == 0, unable=seed % 7 == 0)
         yield str(seed), plans.draw(seed, setup, arguments.rounds)
 
 

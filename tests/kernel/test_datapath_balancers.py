@@ -19,13 +19,17 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.waiting import eventually
 
+from swarmnet.core.abilities import Ability
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
 from swarmnet.core.network.endpoints import mac_of
+from swarmnet.worker.network.abilities import back_end_of, probe_network
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
+from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import balancers
-from swarmnet.worker.network.nat.balancers import Balancers
+from swarmnet.worker.network.nat.balancers import BACK_ENDS, BackEnd, Balancers
+from swarmnet.worker.network.nat.nftables_nat import NftablesNat, OldNftablesNat
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.conntrack import delete_udp_flows
 from swarmnet.worker.network.netlink.netlink import family_of
@@ -42,13 +46,13 @@ def balancer(virtuals: Iterable[VirtualIp], ports: Iterable[MeshPort] = ()) -> B
 class Task:
     """A namespace that acts as both client and backends: all backend addresses are on its loopback."""
 
-    def __init__(self, folder: Path, kinds: int) -> None:
+    def __init__(self, folder: Path, back_end: BackEnd | None) -> None:
         self.namespaces = Namespaces(folder)
         self.namespaces.create("t-1")
         netlink = self.namespaces.netlink("t-1")
         lo = rt.list_links(netlink)["lo"].index
         netlink.execute(rt.set_up(lo), *(rt.new_address(lo, f"{each}/24") for each in TASKS))
-        self.kinds = kinds
+        self.back_end = back_end
         self.made: list[Balancers] = []
         self.balancers = self.new_balancers()
 
@@ -56,7 +60,7 @@ class Task:
         self.repairs: list[str] = []
         self.tables = NamespaceTables(self.namespaces, lambda _, what: self.repairs.append(what))
         made = Balancers(self.namespaces, self.tables)
-        made._kinds = made._kinds[-self.kinds :]
+        made.back_end = self.back_end
         self.made.append(made)
         return made
 
@@ -80,9 +84,9 @@ class Task:
         return self.inside(lambda: socket.create_connection((address, 80), 5))
 
 
-@pytest.fixture(params=[2, 1], ids=["preferred", "fallback"])
+@pytest.fixture(params=BACK_ENDS, ids=lambda each: each.name)
 def task(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Task]:
-    """A task with each NAT backend. Debian's user-mode-linux supports only the fallback."""
+    """A task with each NAT backend."""
     made = Task(tmp_path, request.param)
     yield made
     made.close()
@@ -119,7 +123,34 @@ def test_connection_survives_removal_of_its_backend(task: Task, server: socket.s
     assert answered_by(task, server) == TASKS[1]
 
 
-nftables_only = pytest.mark.parametrize("task", [2], ids=["preferred"], indirect=True)
+@pytest.mark.parametrize("probed", [*BACK_ENDS, None])
+def test_restart_keeps_the_back_end_of_a_running_task(task: Task, server: socket.socket, probed) -> None:
+    task.put(VirtualIp(WEB, TASKS[:1]))
+    first, rules = task.back_end, task.listed("--terse")
+    task.back_end = probed
+    task.balancers = task.new_balancers()
+    task.put(VirtualIp(WEB, TASKS[1:2]))
+    assert (answered_by(task, server), task.listed("--terse")) == (TASKS[1], rules)
+    assert (6 in task.balancers.ip_versions()) == {first, probed}.isdisjoint({XtablesNat, None})
+
+
+@pytest.mark.parametrize("task", [NftablesNat], indirect=True)
+@pytest.mark.parametrize(("refused", "versions"), [(" . numgen ", {4, 6}), ("numgen", {4})])
+def test_probe_finds_a_back_end_for_a_task_whose_empty_balancer_was_accepted(
+    task: Task, server: socket.socket, monkeypatch: pytest.MonkeyPatch, refused: str, versions: set[int]
+) -> None:
+    """nftables 1.0.2 refuses the first text, and LinuxKit's kernel the second."""
+    run = libnftables.run
+    monkeypatch.setattr(libnftables, "run", lambda text: run("refused" if refused in text else text))
+    task.balancers.put("t-1", balancer([], [MeshPort("tcp", 8080, 80, ())]))
+    task.back_end = back_end_of(table := probe_network())
+    task.balancers = task.new_balancers()
+    task.put(VirtualIp(WEB, TASKS[1:2]))
+    assert (answered_by(task, server), task.balancers.ip_versions()) == (TASKS[1], versions)
+    assert Ability.IPV6_BALANCING.row_in(table).available == (6 in versions)
+
+
+nftables_only = pytest.mark.parametrize("task", [NftablesNat, OldNftablesNat], indirect=True)
 
 
 @nftables_only
@@ -240,7 +271,7 @@ def test_connection_survives_its_service_and_nat_is_installed_only_on_demand(
 
 
 def has_nat_rules(task: Task) -> bool:
-    return task.balancers._has_nat("t-1")
+    return bool(task.balancers._used_back_ends("t-1"))
 
 
 def bound(address: str, port: int = 53) -> socket.socket:
@@ -268,8 +299,8 @@ def udp_reaches(client: socket.socket, address: str, server: socket.socket) -> b
 def version(task: Task, request: pytest.FixtureRequest) -> int:
     """The IP version. The fallback supports only IPv4, so IPv6 always uses the preferred backend."""
     if request.param == 6:
-        if task.kinds == 1:
-            task.kinds = 2
+        if task.back_end is XtablesNat:
+            task.back_end = NftablesNat
             task.balancers = task.new_balancers()
         netlink = task.namespaces.netlink("t-1")
         task.namespaces.enable_ipv6("t-1", ["lo"])
@@ -349,7 +380,7 @@ def test_udp_flow_follows_backend_change_after_worker_is_killed(
 def test_conntrack_is_scanned_only_for_tasks_with_udp_flows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    task, listed = Task(tmp_path, 2), []
+    task, listed = Task(tmp_path, NftablesNat), []
 
     def counting_delete(*arguments: Any, **options: Any) -> set[str] | None:
         listed.append(task)
@@ -451,7 +482,7 @@ def test_resolver_and_task_can_both_use_port_53(task: Task, virtuals: tuple[Virt
 
 def test_dns_query_is_not_refused_while_the_worker_restarts(tmp_path: Path) -> None:
     """The C library gives up immediately on a refusal, but retries after a timeout."""
-    task = Task(tmp_path, 2)
+    task = Task(tmp_path, NftablesNat)
     task.put()
     with task.inside(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as client:
         client.settimeout(0.2)

@@ -22,6 +22,7 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.test_resolver import respond
 
 from swarmnet.api.v1.flows_pb2 import VERDICT_ALLOWED, VERDICT_DENIED, VERDICT_WOULD_DENY, FlowsQuestion
+from swarmnet.core.abilities import Ability
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.dns_names import View
@@ -108,7 +109,7 @@ class Scene:
 def scene(lab: Lab) -> Scene:
     made = Scene(lab)
     assert made.apply() == {}
-    assert made.worker.run(made.worker.datapath.can_enforce_egress())
+    assert Ability.EGRESS_POLICY.present() in made.worker.datapath.abilities
     return made
 
 

@@ -19,8 +19,8 @@ from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import Desired, network_name
 from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
+from swarmnet.worker.network import abilities
 from swarmnet.worker.network.firewall.xtables import XtablesNat
-from swarmnet.worker.network.nat import balancers
 from swarmnet.worker.network.nat.nftables_nat import NftablesNat
 from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.overlay.namespaces import Namespaces
@@ -77,7 +77,7 @@ def unfiltered(state: Desired) -> Desired:
 def swarm(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Swarm:
     """Two workers whose ingress network has no filters yet."""
     if request.param == "iptables":
-        monkeypatch.setattr(balancers, "NftablesNat", XtablesNat)
+        monkeypatch.setattr(abilities, "BACK_ENDS", [XtablesNat])
     made = Swarm(lab.host("w1"), lab.host("w2"), lab.bare("x"), request.param == "nftables")
     for host in (made.one, made.two):
         assert host.apply(unfiltered(wanted(made, host))).sandboxes == {}

@@ -22,6 +22,7 @@ from tests.kernel.hosts import NETWORK, Lab, silent
 from tests.kernel.policies import NETWORK_NAME, Rules, Task, deploy, make_policy, stack_of, state_of
 
 from swarmnet.api.v1.flows_pb2 import FlowsQuestion, Verdict
+from swarmnet.core.abilities import Ability
 from swarmnet.core.network import policy
 from swarmnet.core.network.datapath.balancing import VirtualIp
 from swarmnet.core.network.datapath.desired import network_name
@@ -297,7 +298,7 @@ def test_no_task_is_connected_while_the_table_cannot_be_loaded(
         raise OSError(errno.EOPNOTSUPP, "no bridge family")
 
     tasks = [db := Task("db", host := lab.host("w1"), 13)]
-    assert host.run(host.datapath.can_enforce_policy())
+    assert Ability.NETWORK_POLICY.present() in host.datapath.abilities
     deploy((), RULES, "off", on=[host])
     with monkeypatch.context() as patch:
         patch.setattr(libnftables, "run", refuse)

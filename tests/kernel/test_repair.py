@@ -20,9 +20,9 @@ from swarmnet.core.network.datapath.desired import (
     sandbox_name,
 )
 from swarmnet.core.network.endpoints import mac_of
+from swarmnet.worker.network import abilities
 from swarmnet.worker.network.firewall import tables
 from swarmnet.worker.network.firewall.xtables import XtablesNat
-from swarmnet.worker.network.nat import balancers
 from swarmnet.worker.network.overlay.links import Links
 
 BACK = "back".ljust(25, "x")
@@ -278,7 +278,7 @@ def test_deleted_and_altered_objects_are_restored_and_reported(
     lab: Lab, monkeypatch: pytest.MonkeyPatch, kinds: tuple[Kind, ...], stopped: bool
 ) -> None:
     if IPTABLES[0] in kinds:
-        monkeypatch.setattr(balancers, "NftablesNat", XtablesNat)
+        monkeypatch.setattr(abilities, "BACK_ENDS", [XtablesNat])
     scene, faults = Scene(lab, encrypted=IPSEC[0] in kinds), []
     for place, show, damages in kinds:
         before = scene.run(place, show)

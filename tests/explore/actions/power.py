@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action, Dice
-from tests.explore.model.state import ENGINE_HOST, Fault, Kind, Model, require
+from tests.explore.model.state import ENGINE_HOST, UNABLE_HOST, Fault, Kind, Model, require
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
@@ -27,6 +27,7 @@ class _Outage(Action):
         require(host in model.setup.hosts and Fault(Kind.OFF, host) not in model.faults)
         require(not model.setup.soak)  # a boot would erase the leaks that a soak looks for
         require(not (model.setup.engine and host == ENGINE_HOST))  # a boot starts no engine
+        require(not (model.setup.unable and host == UNABLE_HOST))  # a boot mounts its cgroups
         model.faults.append(Fault(Kind.OFF, host))
         model.changes.rebooted.add(host)
         for name in _containers_on(model, host):

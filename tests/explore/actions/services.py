@@ -146,6 +146,7 @@ _SETTINGS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "no-stateful": ("stateful", lambda _: False),
     "update-order": ("start_first", lambda value: value == "start-first"),
     "update-parallelism": ("parallelism", int),
+    "limit-pids": ("is_limited", lambda _: True),
     "check-port": ("checks_port", lambda _: True),
     "restart-max-attempts": ("restart_limit", int),
     "restart-condition": ("restart_limit", lambda value: 0 if value == "none" else None),
@@ -224,6 +225,8 @@ class CreateService(Action):
         words += [each for each in _draw_options(dice, model, service, 4) if "-rm=" not in each]
         if dice.chance(0.5, "health"):
             words += ["--check-port"] if dice.chance(0.7) else ["--health-cmd=true", "--health-interval=2s"]
+        if model.setup.unable and service.replicas and dice.chance(0.4):
+            words.append("--limit-pids=1000")
         words += ["--update-parallelism=0"] * dice.chance(0.7)
         if dice.chance(0.4, "volumes"):
             words.append(

@@ -1,4 +1,4 @@
-"""The disks and addresses of a soak's hosts."""
+"""The disks, cgroups and addresses of hosts."""
 
 from __future__ import annotations
 
@@ -21,6 +21,20 @@ def prepare(swarm: Swarm) -> None:
     swarm.lab.kill(_SMALL_HOST)
     move_to_own_disk(swarm.lab, swarm.lab.host(_SMALL_HOST), _DISK_BYTES)
     swarm.lab.start(_SMALL_HOST)
+
+
+def hide_cgroups(swarm: Swarm, host: str) -> None:
+    """Restart a worker without cgroups. Call this before any task exists."""
+    swarm.lab.kill(host)
+    swarm.shell(host, "mount -t tmpfs -o ro none /sys/fs/cgroup")
+    swarm.lab.start(host)
+
+    def claimed() -> list[str]:
+        nodes = swarm.api.ListNodes(control.ListNodesRequest()).nodes
+        rows = (row for e in nodes if e.node.hostname == host for row in e.node.capabilities.abilities)
+        return [f"{host} reports {e.name}" for e in rows if e.available and e.name.endswith("-limit")]
+
+    waits.until_none(swarm, "abilities_are_reported", claimed)
 
 
 @contextmanager

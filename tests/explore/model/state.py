@@ -23,6 +23,7 @@ NETWORKS: Final = ("n1", "n2", "n3")
 CONTAINERS: Final = ("b1", "b2", "b3")
 DOCKER_CONTAINERS: Final = ("d1", "d2", "d3", "d4")
 ENGINE_HOST: Final = "w1"
+UNABLE_HOST: Final = "w2"
 ALIASES: Final = ("x", "y")
 STACK: Final = "st"
 TARGET_PORTS: Final = (80, 81)
@@ -65,6 +66,10 @@ class Setup:
     live_restore: bool = False
     router: bool = False
     """True for the layout home-router."""
+    qemu: bool = False
+    """True on a stock kernel in qemu, which is as slow as user-mode-linux, but lacks nothing."""
+    unable: bool = False
+    """True if UNABLE_HOST has no cgroups, and so cannot limit tasks."""
 
     @property
     def behind_router(self) -> str:
@@ -160,6 +165,7 @@ class Service:
     prefers_node: bool = False
     stack: str = ""
     constraint: str = ""
+    is_limited: bool = False
     forced: int = 0
     files: str = ""
     """The name of the secret and of the config that the tasks have."""
@@ -341,6 +347,8 @@ class Model:
     def eligible(self, service: Service) -> list[str]:
         """Return the workers that may run the service's tasks."""
         active = [each for each in self.setup.workers if each not in self.drained]
+        if service.is_limited and self.setup.unable:
+            active = [each for each in active if each != UNABLE_HOST]
         if not service.constraint:
             return active
         return [each for each in active if (each == service.constraint[-2:]) == ("==" in service.constraint)]
@@ -394,6 +402,7 @@ class Model:
                 require(self.changes.spares(name) and not self.changes.rebooted)
         for each in self.workloads.values():
             require(not (each.stateful and each.start_first))
+            require(not (each.is_limited and each.replicas is None))  # one task could stay pending
             require(not (each.is_pinned and each.has_host_port))  # two slots may have their data on one node
             in_mesh = any(not port.host_mode for port in each.ports.values())
             require(self.eligible(each) and set(each.networks) <= set(self.networks))

@@ -67,6 +67,7 @@ class QuietKernel(Kernel):
     async def prepare(self) -> None:
         pass
 
+    abilities = ()
     firewall = "none"
     offload = ""
     ledger_number = 0
@@ -78,12 +79,6 @@ class QuietKernel(Kernel):
 
     def admit_resolved(self, sandbox_id: str, name: str, addresses: object) -> None:
         return None
-
-    async def can_enforce_egress(self) -> bool:
-        return False
-
-    async def can_enforce_policy(self) -> bool:
-        return False
 
     async def quota_drops(self) -> None:
         return None

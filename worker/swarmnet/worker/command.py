@@ -378,6 +378,9 @@ async def serve(config: Config) -> None:
 
 def _make_worker(config: Config) -> Worker | StoreModeWorker:
     from swarmnet.worker.network.datapath.datapath import Datapath
+    from swarmnet.worker.network.firewall import libnftables
+
+    libnftables.check_version()
 
     def make_datapath(config: Config) -> Datapath:
         return Datapath(config.run_dir, config.state_dir, config.egress_subnets, offload=config.esp_offload)

@@ -17,9 +17,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core import abilities
 from swarmnet.core.compat.version import UNKNOWN
-from swarmnet.core.network import policy
-from swarmnet.core.network.enforcement import egress
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.orchestrator.generic_resources import parse_owned
 from swarmnet.core.orchestrator.node_features import FEATURES
@@ -113,7 +112,6 @@ class Membership:
         self.has_lanes = False
         self._unreachable_reason = ""
         """The reason that other nodes cannot reach this one; empty if they can."""
-        self._features = list(FEATURES)
         self._saved = saved_assignment.SavedAssignment(config.run_dir, pair_key.public)
         self._renewal = Renewal(
             identity, IdentityFiles(config.state_dir), managers.addresses_to_try, rng, sign=pair_key.sign
@@ -149,7 +147,7 @@ class Membership:
         )
         runtime.executors.keep_all_images()
         self._agent, self.executor, self.attachments = runtime.agent, runtime.executors, runtime.attachments
-        self.conditions = runtime.conditions
+        self.conditions, self.abilities = runtime.conditions, runtime.abilities
         self.departure = Departure(self._describe, self._agent.withdraw, lambda: bool(self.session.address))
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
@@ -193,10 +191,6 @@ class Membership:
     async def start(self) -> None:
         """Adopt the previous process's tasks and kernel state, and start connecting to a manager."""
         await self._runtime.adopt()
-        if await self._datapath.can_enforce_policy():
-            self._features.append(policy.NODE_FEATURE)
-        if await self._datapath.can_enforce_egress():
-            self._features.append(egress.NODE_FEATURE)
         await self._promotion.refresh()  # reports the node's capabilities, so it must follow the other probes
         await self._gossip.start()
         if (saved := self._saved.load()) is not None:
@@ -344,9 +338,7 @@ class Membership:
 
     def _capabilities(self) -> types.NodeCapabilities:
         ready, reason = self._promotion.readiness
-        return types.NodeCapabilities(
-            esp=self._runtime.esp.capability.esp and not self._unreachable_reason,
-            esp_reason=self._unreachable_reason or self._runtime.esp.capability.reason,
+        capabilities = types.NodeCapabilities(
             images=self.executor.images,
             kernel=platform.release(),
             executors=self.executor.names,
@@ -361,13 +353,15 @@ class Membership:
             underlay_mtu=self._runtime.underlay.mtu,
             routes=self._runtime.underlay.routes,
             disk_low=self._disk.warning,
-            features=self._features,
+            features=FEATURES,
             docker_driver=bool(self._config.engine),
             network_only=self._config.network_only,
             generic_resources=parse_owned(self._config.generic_resources),
             engine_labels=dict(self._config.labels),
             departure=self.departure.kind,
         )
+        abilities.report(self.abilities.table, capabilities)
+        return capabilities
 
     async def _answer(self, question: dispatcher.Question) -> dispatcher.Answer:
         handlers = node_queries.QueryHandlers(

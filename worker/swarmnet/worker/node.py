@@ -153,6 +153,7 @@ class Worker:
             info.managers.extend(member.managers.addresses)
             info.manager_id = member.session.manager_id
             info.conditions.extend(member.conditions.current)
+            info.abilities.extend(member.abilities.table)
             info.esp_offload = member.esp_offload
             info.cluster_version = member.cluster_version
             info.data_path_port, info.has_lanes = member.data_path_port, member.has_lanes
@@ -401,8 +402,6 @@ class Worker:
         try:
             await datapath.start()
             await datapath.prepare()
-            await datapath.can_enforce_policy()
-            await datapath.can_enforce_egress()
         except (SwarmnetError, OSError) as error:
             await datapath.close()
             log.warning("failed to prepare the data path; joining will retry", error=str(error))

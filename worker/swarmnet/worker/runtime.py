@@ -18,15 +18,14 @@ from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.text import hostport
 from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.worker.abilities import Abilities, ProbedDatapath
 from swarmnet.worker.agent import Agent, ExternalContainers
 from swarmnet.worker.conditions import Conditions
 from swarmnet.worker.config import Config
 from swarmnet.worker.memory import Sweeper
-from swarmnet.worker.network.datapath.datapath import Capability
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.network.dns.resolver import Resolvers
-from swarmnet.worker.network.esp_watch import EspWatch
 from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.firewall.quota_drops import Counts, QuotaWatch
 from swarmnet.worker.network.paths.prober import Prober
@@ -44,7 +43,7 @@ ShowNetworks = Callable[[Sequence[types.Network]], None]
 """Sets the networks that the host's Docker engine lists."""
 
 
-class Datapath(Kernel, node_queries.Kernel, Protocol):
+class Datapath(Kernel, node_queries.Kernel, ProbedDatapath, Protocol):
     """The data path operations and callbacks that a worker uses."""
 
     on_soft_limit: Callable[[], None]
@@ -54,15 +53,12 @@ class Datapath(Kernel, node_queries.Kernel, Protocol):
     @property
     def offload(self) -> str: ...
     def network_namespace(self, network_id: str) -> Path: ...
-    async def can_enforce_policy(self) -> bool: ...
-    async def can_enforce_egress(self) -> bool: ...
     def admit_resolved(self, sandbox_id: str, name: str, addresses: list[bytes]) -> Future[None] | None: ...
     def capture_dns(self, sandbox_id: str, is_wanted: bool) -> None: ...
     @property
     def egress_evictions(self) -> int: ...
     async def quota_drops(self) -> Counts | None: ...
     async def policy_counters(self) -> dict[str, dict[str, int]]: ...
-    async def start(self) -> Capability: ...
     async def prepare(self) -> None: ...
     async def remove_sandbox(self, sandbox_id: str) -> None: ...
     async def underlay_mtu(self, address: str) -> int | None: ...
@@ -144,14 +140,14 @@ class Runtime:
         )
         self.agent = Agent(self.network, TaskReconciler(executors, sweep), self._report, external)
         self.quotas = QuotaWatch(datapath.quota_drops, partial(self.conditions.set, "quotas"))
-        self.esp = EspWatch(datapath.start, self._changed)
+        self.abilities = Abilities(datapath, self._changed, runs_tasks=not config.network_only)
         datapath.on_soft_limit, datapath.on_flush = self.agent.wake, self.agent.repair
         self._jobs: list[asyncio.Task[None]] = []
 
     async def adopt(self) -> None:
         """Take over the previous process's DNS records, kernel state and tasks."""
         await self.resolvers.resume()  # first, because tasks have had no DNS since the last worker stopped
-        await self.esp.begin()
+        await self.abilities.begin()
         await self.underlay.refresh()
         await self.executors.adopt()
 
@@ -168,7 +164,7 @@ class Runtime:
 
         own = (
             self.agent.run(),
-            self.esp.run(),
+            self.abilities.run(),
             self.quotas.run(),
             self.paths.run(),
             firewall_watch.watch(self.agent.repair),

@@ -23,6 +23,7 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion, NodeImages
+from swarmnet.core import abilities
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.core.network.kvstore.exclusion import store_in_use, swarm_in_use
 from swarmnet.host.daemon.other_daemon import query_daemon
@@ -144,15 +145,16 @@ class StoreModeMember:
             running_tasks=len(self.endpoints.by_id),
             cluster_store=str(self._address),
             conditions=self._runtime.conditions.current,
+            abilities=self._runtime.abilities.table,
             esp_offload=self._datapath.offload,
         )
 
     def check(self, network: types.Network) -> None:
         """Raise FailedPrecondition if this host cannot join the network or is not registered in the store."""
         self._presence.check()
-        if network.encrypted and not self._runtime.esp.capability.esp:
+        if network.encrypted and not (esp := self._runtime.abilities.esp).available:
             raise FailedPrecondition(
-                f"this host cannot use encrypted networks: {self._runtime.esp.capability.reason}",
+                f"this host cannot use encrypted networks: {abilities.explain(esp)}",
                 hint="Use another host, or a network without --opt encrypted.",
             )
 

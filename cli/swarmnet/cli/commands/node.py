@@ -453,6 +453,11 @@ def document(found: NamedNode, root_pem: str = "") -> Mapping[str, Any]:
             "Fenced": node.fenced,
         },
     }
+    if capabilities.abilities:
+        shown["Description"]["Abilities"] = {
+            e.name: {"Available": e.available, "BackEnd": e.back_end, "Reason": e.reason, "Fix": e.remedy}
+            for e in capabilities.abilities
+        }
     if capabilities.conditions:
         shown["Status"]["Conditions"] = [
             {

@@ -20,17 +20,17 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.channels import connect_error
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.endpoint import Endpoint
-from swarmnet.cli.doctor import offload, other_firewalls, programs, receive_hash
+from swarmnet.cli.doctor import abilities, offload, other_firewalls, programs, receive_hash
 from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding, State, make_finding
 from swarmnet.cli.doctor.quorum import mebibytes
-from swarmnet.cli.lab.kernel import has_esp
 from swarmnet.core import limits
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.network.datapath.layout import endpoint_mtu
 from swarmnet.host.system import disk, libc, own_address, tini
 from swarmnet.host.system.boot import is_in_memory
+from swarmnet.host.system.distribution import install_command
 
 _ETHERNET_MTU: Final = 1500
 _SIOCGIFMTU: Final = 0x8921
@@ -111,6 +111,7 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
         yield _programs()
         if not programs.missing():  # the kernel checks need these programs
             yield from _kernel(_works)
+            yield from abilities.findings(infos.get("worker"))
             yield _firewall(_works)
             yield from _udp_timeouts(_works)
             yield from other_firewalls.findings(_firewalled_host(running, infos))
@@ -118,7 +119,7 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
         yield from offload.findings(infos["worker"].esp_offload)
     if ("worker" in running or not running) and not tini.find_program():
         message = "tini-static is not installed: process tasks cannot write to /proc/1/fd/1"
-        yield Finding("init", message, "warning", "apt-get install tini")
+        yield Finding("init", message, "warning", install_command("tini-static"))
     yield from _old_kernel(running)
     yield _ports(running)
     address = _data_path(infos.get("worker"))
@@ -204,11 +205,11 @@ def _firewall(works: Callable[[str], bool]) -> Finding:
     installed = [name for name in _FIREWALLS if shutil.which(name)]
     taken = any(works(_FIREWALLS[name]) for name in installed)
     if not installed:
-        wrong, fix = "neither nft nor iptables is installed", "apt-get install iptables"
+        wrong, fix = "neither nft nor iptables is installed", install_command("iptables")
     elif "iptables" not in installed:
         wrong, fix = (
             "this kernel does not accept nftables rules",
-            "apt-get install iptables; or modprobe nf_tables",
+            f"{install_command('iptables')}; or modprobe nf_tables",
         )
     else:
         wrong, fix = (
@@ -225,7 +226,7 @@ def _udp_timeouts(works: Callable[[str], bool]) -> Iterator[Finding]:
     if not works(_CT_TIMEOUT_PROBE):
         wrong = "replies through published ports are dropped after a flow has been idle for 30 s to 2 min"
         kernel = "Use a kernel with nf_tables and CONFIG_NF_CONNTRACK_TIMEOUT."
-        fix = kernel if shutil.which("nft") else "apt-get install nftables"
+        fix = kernel if shutil.which("nft") else install_command("nft")
         yield Finding("UDP", wrong, fix=fix)
 
 
@@ -246,9 +247,6 @@ def _kernel(works: Callable[[str], bool]) -> Iterator[Finding]:
     yield make_finding(
         "kernel", "VXLAN, bridges, veth pairs and filters work", wrong, f"modprobe -a {modules}"
     )
-    esp = "" if has_esp() else "no AES-256-GCM ESP: tasks of encrypted networks are not placed here"
-    fix = "modprobe -a xfrm_user esp4 esp6 gcm seqiv; or run a kernel that has them."
-    yield make_finding("ESP", "AES-256-GCM ESP works", esp, fix)
 
 
 def _old_kernel(running: Sequence[str]) -> Iterator[Finding]:
@@ -327,7 +325,7 @@ def _mtu(underlay: tuple[str, int], running: Sequence[str], ip_version: int = 4)
 def _clock() -> Finding:
     synchronized = libc.libc.adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES)) != _TIME_ERROR
     wrong = "" if synchronized else "not synchronized"
-    fix = "Run a time service: apt-get install chrony."
+    fix = f"Run a time service: {install_command('chrony')}."
     return make_finding("clock", "synchronized", wrong, fix, "warning")
 
 

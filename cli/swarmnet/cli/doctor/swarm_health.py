@@ -16,6 +16,8 @@ from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding, make_finding
 from swarmnet.cli.output.durations import human_duration, until
 from swarmnet.cli.output.printing import first_few, pluralize
+from swarmnet.core import abilities
+from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.version import describe_node, format_version, nodes_below, supported_version
 from swarmnet.core.identity.key_exchange import HYBRID, is_post_quantum
 from swarmnet.core.limits import QUIC_MTU, RECONNECT_LIMIT_S
@@ -87,6 +89,7 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield from _taken_names(swarm)
         yield from _full_disks(swarm)
         yield _kernels(swarm)
+        yield from _balancing(swarm)
         yield from _unfinished_encryption(swarm)
         yield _keys(swarm, now_s)
         yield _services(swarm)
@@ -247,19 +250,27 @@ def _kernels(swarm: Swarm) -> Finding:
     """Report how many workers support ESP. Missing support is a warning only if a network is encrypted."""
     encrypted = sum(each.encrypted for each in swarm.networks)
     ready = [each for each in swarm.workers if each.state == types.NODE_STATE_READY]
-    lacking = [each for each in ready if not each.capabilities.esp]
+    lacking = [each for each in ready if not abilities.has(each, Ability.ESP)]
     able = f"{len(ready) - len(lacking)} of {len(ready)} workers can encrypt"
     count = f"{able}, {pluralize(encrypted, 'encrypted network')}"
     if not lacking or not any(map(needs_esp, swarm.networks)):
         return Finding("encryption", count)
-    why, _, remedy = lacking[0].capabilities.esp_reason.partition("\n")
+    esp = abilities.of_node(lacking[0], Ability.ESP)
     names = ", ".join(each.hostname for each in lacking)
     return Finding(
         "encryption",
-        f"{count}; no ESP on {names}: {why}",
+        f"{count}; no ESP on {names}: {esp.reason}",
         "warning",
-        remedy or "Run `swarmnet doctor` on that host.",
+        esp.remedy or "Run `swarmnet doctor` on that host.",
     )
+
+
+def _balancing(swarm: Swarm) -> Iterator[Finding]:
+    ready = (each for each in swarm.workers if each.state == types.NODE_STATE_READY)
+    if lacking := [each for each in ready if not abilities.has(each, Ability.BALANCING)]:
+        row, names = abilities.of_node(lacking[0], Ability.BALANCING), ", ".join(e.hostname for e in lacking)
+        fix = row.remedy or "Run `swarmnet doctor` on that host."
+        yield Finding("balancing", f"no virtual IPs or routing mesh on {names}: {row.reason}", "warning", fix)
 
 
 def _unfinished_encryption(swarm: Swarm) -> Iterator[Finding]:

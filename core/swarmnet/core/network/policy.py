@@ -24,9 +24,6 @@ RULES_OPTION: Final = "allow-from"
 
 They share one identity, because a rule for a name would apply to any worker that claims the name.
 """
-NODE_FEATURE: Final = "network-policy"
-"""The feature that a worker reports if its kernel can enforce policy."""
-NODE_NEEDS: Final = "The node needs libnftables, and a kernel with the bridge family of nftables."
 LABEL: Final = "swarmnet.allow-from"
 """The service label that holds the rules in stack files and in the Docker API."""
 ANY_SERVICE: Final = "*"

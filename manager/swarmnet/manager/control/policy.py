@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core import abilities
+from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import policy
-from swarmnet.core.network.enforcement import egress
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.networks import check_policy_applies, set_mtu
 from swarmnet.core.orchestrator import service_egress
@@ -82,10 +83,10 @@ def _check_nodes_enforce(transaction: Transaction, network: types.Network) -> No
     """Raise FailedPrecondition if a node with an endpoint on the network cannot enforce policy."""
     for node_id in sorted(transaction.get_index(EndpointIndex).nodes_on(network.meta.id)):
         node = transaction.peek(types.Node, node_id)
-        if node is not None and policy.NODE_FEATURE not in node.capabilities.features:
+        if node is not None and not (row := abilities.of_node(node, Ability.NETWORK_POLICY)).available:
             raise FailedPrecondition(
                 f"node {node.hostname} is on network {network.name} and cannot enforce policy",
-                hint=f"{policy.NODE_NEEDS} Or move its tasks: "
+                hint=f"{row.remedy} Or move its tasks: "
                 f"`swarmnet node update --availability drain {node_id}`.",
             )
 
@@ -98,10 +99,10 @@ def check_nodes_confine(state: State, service: types.Service, spec: types.Servic
     live = (each for each in tasks if max(each.state, each.desired_state) <= types.TASK_STATE_RUNNING)
     for node_id in sorted({each.node_id for each in live}):
         node = state.peek(types.Node, node_id)
-        if node is not None and egress.NODE_FEATURE not in node.capabilities.features:
+        if node is not None and not (row := abilities.of_node(node, Ability.EGRESS_POLICY)).available:
             raise FailedPrecondition(
                 f"node {node.hostname} runs service {spec.name} and cannot enforce egress policy",
-                hint=f"{egress.NODE_NEEDS} Or move its tasks: "
+                hint=f"{row.remedy} Or move its tasks: "
                 f"`swarmnet node update --availability drain {node_id}`.",
             )
 

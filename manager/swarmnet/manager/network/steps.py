@@ -9,6 +9,8 @@ from typing import Final
 import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core import abilities
+from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import FailedPrecondition, one_line
 from swarmnet.core.network import steps
@@ -127,11 +129,10 @@ def request_encryption(transaction: Transaction, network: types.Network, now: fl
 
 def _check_node(node: types.Node, network: types.Network) -> None:
     refused = f"cannot encrypt network {network.name}: node {node.hostname} is on it"
-    if not node.capabilities.esp:
-        why, _, remedy = node.capabilities.esp_reason.partition("\n")
+    if not (esp := abilities.of_node(node, Ability.ESP)).available:
         raise FailedPrecondition(
-            f"{refused}, and {one_line(why) or 'has no ESP'}",
-            hint=f"{one_line(remedy) or 'Run `swarmnet doctor` on that host.'} Or move its tasks: "
+            f"{refused}, and {one_line(esp.reason) or 'has no ESP'}",
+            hint=f"{one_line(esp.remedy) or 'Run `swarmnet doctor` on that host.'} Or move its tasks: "
             f"`swarmnet node update --availability drain {node.meta.id}`.",
         )
     if not (underlay := node.capabilities.underlay_mtu):

@@ -25,7 +25,7 @@ from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.network.endpoint_keys import sign_endpoints
-from swarmnet.manager.orchestrator.scheduler_filters import ESP, POLICY, READY, Requirements
+from swarmnet.manager.orchestrator.scheduler_filters import ABILITIES, READY, Requirements
 from swarmnet.manager.orchestrator.scheduler_usage import Usage
 
 _RECALLS_PER_COMMAND: Final = 100
@@ -69,7 +69,7 @@ def resume(transaction: Transaction, lease: types.Task, node: types.Node, now: f
     if is_lost(node) or network is None or stored is None:
         return False
     needs = Requirements.of(lease, Usage(transaction.get_index(Placement), now), [network])
-    if not all(each.passes(needs, node) for each in (READY, ESP, POLICY)):
+    if not all(each.passes(needs, node) for each in (READY, ABILITIES)):
         return False
     transaction.get(types.Node, node.meta.id)  # preconditions
     transaction.get(types.Network, network.meta.id)

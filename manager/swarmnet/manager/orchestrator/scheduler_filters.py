@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core import abilities
+from swarmnet.core.abilities import Ability
 from swarmnet.core.identity.roles import is_being_promoted
 from swarmnet.core.network import policy
 from swarmnet.core.network.encrypting import needs_esp
-from swarmnet.core.network.enforcement import egress
 from swarmnet.core.orchestrator import generic_resources, service_egress
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.constraints import Constraint, has_platform, parse_constraints
@@ -38,15 +39,15 @@ class Requirements:
     """The requirements that a task places on its node, and the current usage of all nodes."""
 
     task: types.Task
-    encrypted: bool
-    has_policy: bool
+    abilities: frozenset[Ability]
+    process_abilities: frozenset[Ability]
+    """Those that it needs only as a process. A Docker engine applies its containers' limits itself."""
     constraints: tuple[Constraint, ...]
     usage: Usage
     nano_cpus: int
     memory_bytes: int
     host_ports: AbstractSet[tuple[int, int]]
     features: AbstractSet[str]
-    has_egress_policy: bool
 
     @classmethod
     def of(
@@ -62,15 +63,14 @@ class Requirements:
         reserved = spec.reservations
         return cls(
             task,
-            any(map(needs_esp, networks)),
-            any(policy.mode_of(each.options) is not policy.Mode.OFF for each in networks),
+            frozenset(_network_abilities(task, networks, service.spec if service else spec)),
+            frozenset(abilities.for_limits(spec.limits)),
             constraints,
             usage,
             reserved.nano_cpus,
             reserved.memory_bytes,
             host_ports(task),
             required_features(spec),
-            service_egress.mode_of(service.spec if service else spec) is not policy.Mode.OFF,
         )
 
     @property
@@ -86,13 +86,27 @@ class Requirements:
         """The requirements that do not depend on a node's load, as a cache key for the filter results."""
         spec = self.task.spec
         placement = tuple(spec.constraints), tuple(self.platforms), spec.image_digest
-        policies = self.has_policy, self.has_egress_policy
-        return self.encrypted, policies, self.image, spec.mesh, self.features, placement
+        return self.abilities, self.process_abilities, self.image, spec.mesh, self.features, placement
 
     @property
     def generic(self) -> Mapping[str, int]:
         """The number of generic resources that the task reserves, by kind."""
         return self.task.spec.reservations.generic
+
+
+def _network_abilities(
+    task: types.Task, networks: Sequence[types.Network], current: types.ServiceSpec
+) -> Iterator[Ability]:
+    if any(map(needs_esp, networks)):
+        yield Ability.ESP
+    if task.spec.mesh or (
+        networks and task.service_id and task.spec.endpoint.mode == types.ENDPOINT_MODE_VIP
+    ):
+        yield Ability.BALANCING
+    if any(policy.mode_of(each.options) is not policy.Mode.OFF for each in networks):
+        yield Ability.NETWORK_POLICY
+    if service_egress.mode_of(current) is not policy.Mode.OFF:
+        yield Ability.EGRESS_POLICY
 
 
 Filtered = tuple[list[types.Node], list[str]]
@@ -120,9 +134,28 @@ def _format_nodes(nodes: Sequence[types.Node], reason: Callable[[types.Node], st
     return ", ".join([*(f"{node.hostname}: {reason(node)}" for node in nodes[:_MAX_NAMED]), *more])
 
 
-def _without_esp(node: types.Node) -> str:
-    """Return on one line why a node's kernel cannot do ESP, and which modules to load."""
-    return ". ".join(node.capabilities.esp_reason.splitlines()).rstrip(".")
+def _lacking(needs: Requirements, node: types.Node) -> set[Ability]:
+    """Return the abilities that the task would need on a node, and that the node lacks."""
+    needed, offered = needs.abilities, node.capabilities
+    if needs.process_abilities and ("docker" not in offered.executors or needs.image in offered.images):
+        needed |= needs.process_abilities
+    return {each for each in needed if not abilities.has(node, each)}
+
+
+def _explain_abilities(needs: Requirements, nodes: Sequence[types.Node]) -> str:
+    """Describe the first ability that each node lacks, with that node's own remedy."""
+
+    def advice(ability: Ability, node: types.Node) -> str:
+        return abilities.explain(abilities.of_node(node, ability)).rstrip(".")
+
+    by_ability: dict[Ability, list[types.Node]] = {each: [] for each in Ability}
+    for node in nodes:
+        by_ability[min(_lacking(needs, node), key=list(Ability).index)].append(node)
+    return "; ".join(
+        f"{_count(unable)} {ability.lacking}: {_format_nodes(unable, partial(advice, ability))}"
+        for ability, unable in by_ability.items()
+        if unable
+    )
 
 
 def _explain_constraints(needs: Requirements, nodes: Sequence[types.Node]) -> str:
@@ -222,20 +255,7 @@ RUNS_TASKS: Final = Filter(
     lambda needs, node: not node.capabilities.network_only or is_external(needs.task),
     lambda _, nodes: f"{_count(nodes)} network-only: {_format_nodes(nodes)}",
 )
-ESP: Final = Filter(
-    lambda needs, node: node.capabilities.esp or not needs.encrypted,
-    lambda _, nodes: f"{_count(nodes)} without ESP: {_format_nodes(nodes, _without_esp)}",
-)
-POLICY: Final = Filter(
-    lambda needs, node: not needs.has_policy or policy.NODE_FEATURE in node.capabilities.features,
-    lambda _, nodes: f"{_count(nodes)} unable to enforce policy: {_format_nodes(nodes)}. {policy.NODE_NEEDS}",
-)
-EGRESS_POLICY: Final = Filter(
-    lambda needs, node: not needs.has_egress_policy or egress.NODE_FEATURE in node.capabilities.features,
-    lambda _, nodes: (
-        f"{_count(nodes)} unable to enforce egress rules: {_format_nodes(nodes)}. {egress.NODE_NEEDS}"
-    ),
-)
+ABILITIES: Final = Filter(lambda needs, node: not _lacking(needs, node), _explain_abilities)
 IMAGE: Final = Filter(
     lambda needs, node: (
         bool(needs.task.spec.image_digest)
@@ -287,9 +307,7 @@ FIXED: Final = (
     RUNS_TASKS,
     CONSTRAINTS,
     PLATFORM,
-    ESP,
-    POLICY,
-    EGRESS_POLICY,
+    ABILITIES,
     FEATURES,
     IMAGE,
 )

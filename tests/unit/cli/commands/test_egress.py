@@ -10,7 +10,6 @@ from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network import policy
-from swarmnet.core.network.enforcement import egress
 
 __all__ = ["answers", "run", "swarm"]
 
@@ -18,7 +17,7 @@ __all__ = ["answers", "run", "swarm"]
 @pytest.fixture(autouse=True)
 def current(swarm):
     def enable(node):
-        node.capabilities.features.append(egress.NODE_FEATURE)
+        node.capabilities.features.append("egress-policy")
         node.address = f"192.0.2.{node.hostname[-1]}:7946"
 
     local.set_version(swarm.state, CURRENT)

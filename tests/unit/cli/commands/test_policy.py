@@ -28,7 +28,7 @@ def swarm():
     for number in (1, 2):
         node_id = f"node-w{number}"
         local.edit(
-            store.state, types.Node, node_id, lambda n: n.capabilities.features.append(policy.NODE_FEATURE)
+            store.state, types.Node, node_id, lambda n: n.capabilities.features.append("network-policy")
         )
         task = types.Task(
             meta=types.Meta(id=f"t{number}"), service_id="svc-db", node_id=node_id, spec=db.spec

@@ -7,7 +7,6 @@ from tests.unit.cli.commands import test_policy
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network.enforcement.egress import NODE_FEATURE
 
 answers, run, swarm = test_policy.answers, test_policy.run, test_policy.swarm
 
@@ -16,7 +15,7 @@ answers, run, swarm = test_policy.answers, test_policy.run, test_policy.swarm
 def _current_workers(swarm):
     local.set_version(swarm.state, V0_4)
     for number in (1, 2):
-        added = types.Node(address=f"192.0.2.{number}:7946", capabilities={"features": [NODE_FEATURE]})
+        added = types.Node(address=f"192.0.2.{number}:7946", capabilities={"features": ["egress-policy"]})
         local.edit(swarm.state, types.Node, f"node-w{number}", lambda n, added=added: n.MergeFrom(added))
 
 

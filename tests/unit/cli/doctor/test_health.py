@@ -192,11 +192,9 @@ def test_status_wait_times_out_and_reports_the_problem(host: Host) -> None:
     assert (result.status, "there is no leader" in result.out) == (2, True)
 
 
-def test_missing_kernel_features_list_the_modules_to_load(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_checks, "has_esp", lambda: False)
-    kernel, esp = host_checks._kernel(lambda argv: "vxlan" not in argv)
+def test_missing_kernel_features_list_the_modules_to_load() -> None:
+    (kernel,) = host_checks._kernel(lambda argv: "vxlan" not in argv)
     assert (kernel.state, kernel.fix) == ("problem", "modprobe -a vxlan")
-    assert (esp.state, "esp4" in esp.fix) == ("problem", True)
 
 
 @pytest.mark.extended

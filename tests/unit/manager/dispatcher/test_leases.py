@@ -167,7 +167,7 @@ async def test_lease_resumes_only_on_a_node_that_can_enforce_its_networks_policy
     local.edit(scene.state, types.Network, NET, lambda net: net.options.update({policy.OPTION: "enforce"}))
     scene.change_node(**READY)
     assert (scene.assignment().tasks, entitled(scene.state, NET)) == ([], set())
-    local.edit(scene.state, types.Node, W1, lambda n: n.capabilities.features.append(policy.NODE_FEATURE))
+    local.edit(scene.state, types.Node, W1, lambda n: n.capabilities.features.append("network-policy"))
     scene.settle()
     assert (len(scene.assignment().tasks), entitled(scene.state, NET)) == (1, {W1})
 

@@ -10,6 +10,7 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.abilities import Ability
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.endpoints import Claim, Endpoint, claim, public_key, verify
 from swarmnet.core.orchestrator.constraints import parse_constraint
@@ -107,6 +108,38 @@ def test_egress_rules_need_a_node_that_can_enforce_them() -> None:
     local.edit(state, types.Node, "node-w1", lambda node: node.capabilities.features.append("egress-policy"))
     local.settle(state, *ALL)
     assert [task.node_id for task in local.tasks(state)] == ["node-w1"]
+
+
+@pytest.mark.parametrize(
+    ("ability", "limits"),
+    [
+        (Ability.MEMORY_LIMIT, {"memory_bytes": 1 << 26}),
+        (Ability.SWAP_LIMIT, {"memory_bytes": 1 << 26, "swap_bytes": 0}),
+        (Ability.SWAPPINESS, {"swappiness": 0}),
+        (Ability.CPU_LIMIT, {"nano_cpus": 10**9}),
+        (Ability.PIDS_LIMIT, {"pids": 9}),
+        (Ability.BALANCING, {}),
+    ],
+)
+def test_task_waits_with_the_remedy_until_a_node_is_able(ability: Ability, limits: dict[str, int]) -> None:
+    web, node, older = local.service("web", 1, ["net-net"]), local.node("w1", 1), local.node("w2", 2)
+    web.spec.limits.CopyFrom(types.Resources(**limits))
+    node.capabilities.abilities.append(ability.absent("it is off", "Turn it on."))
+    state = swarm(node, local.network("net"), web)
+    assert only_message(state) == f"no suitable node (1 node {ability.lacking}: w1: it is off. Turn it on)"
+    older.capabilities.features.extend(FEATURES)
+    local.put(state, older)
+    local.settle(state, *ALL)
+    assert [task.node_id for task in local.tasks(state)] == ["node-w2"]
+
+
+@pytest.mark.parametrize(("image", "placed"), [("nginx", True), ("host", False)])
+def test_an_engine_limits_its_own_containers(image: str, placed: bool) -> None:
+    web, node = local.service("web", 1), plain_node("w1", 1)
+    web.spec.image, web.spec.limits.memory_bytes = image, 1 << 26
+    node.capabilities.executors.append("docker")
+    node.capabilities.abilities.append(Ability.MEMORY_LIMIT.absent("read-only"))
+    assert [bool(task.node_id) for task in local.tasks(swarm(node, web))] == [placed]
 
 
 def test_unencrypted_network_does_not_need_esp() -> None:

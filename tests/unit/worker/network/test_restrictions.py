@@ -24,7 +24,6 @@ from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox, ForeignNamespace
 from swarmnet.core.network.dns_names import View
-from swarmnet.core.network.enforcement import egress
 from swarmnet.core.network.enforcement.rules import compile_rules
 from swarmnet.core.network.policy import Mode
 from swarmnet.core.schema import new_state
@@ -56,7 +55,7 @@ class Swarm:
         store.attach(local.LocalRaft(store))
         self._state, self.worker = store.state, Bench(folder / "endpoints")
         node = local.node("w1", 1)
-        node.capabilities.features.extend((policy.NODE_FEATURE, egress.NODE_FEATURE))
+        node.capabilities.features.extend(("network-policy", "egress-policy"))
         local.fill(self._state, node)
         enable(self._state)
         local.set_version(self._state, CURRENT)

@@ -33,6 +33,19 @@ def endpoint(group: EndpointGroup, host: int, node: str = "a") -> Endpoint:
     return Endpoint(NET, f"{host:03}{group.id[3:]}", ip_address(ip), mac_of(ip), node)
 
 
+def test_dns_gives_out_only_the_virtual_ips_that_are_translated() -> None:
+    web = EndpointGroup(WEB.id, "web", virtual=(ip_address("10.0.1.2"), ip_address("fd00:1::2")))
+    groups = NetworkGroups("net", SUBNETS)
+    groups.update([web], [endpoint(web, 10)], [], [])
+    view = View("client", (), (groups.zone,))
+    groups.update_zone(frozenset({4}))
+    assert view.find("web") == web.virtual[:1]
+    groups.update_zone(frozenset())
+    assert view.find("web") == view.find("tasks.web")
+    groups.update_zone(frozenset({4, 6}))
+    assert view.find("web") == web.virtual
+
+
 def test_any_history_gives_the_result_of_a_fresh_start() -> None:
     random, groups, layouts = Random(1), NetworkGroups("net", SUBNETS), LayoutCache()
     pool = [endpoint(random.choice((WEB, DB)), host, random.choice("ab")) for host in range(10, 20)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from enum import IntEnum, auto
 from itertools import chain
 from typing import NamedTuple
@@ -57,6 +58,7 @@ class NetworkGroups:
         self._virtuals: dict[str, list[VirtualIp]] = {}
         self._ports: dict[str, list[MeshPort]] = {}
         self._outdated_names: set[str] = set()
+        self._balanced = frozenset({4, 6})
         self._peer_marks: PeerMarks | None = None
         """None unless a policy is enforced."""
         self._down = self._cut_off = frozenset[str]()
@@ -92,10 +94,19 @@ class NetworkGroups:
             self.virtuals = tuple(chain.from_iterable(self._virtuals.values()))
             self.ports = tuple(chain.from_iterable(self._ports.values()))
 
-    def update_zone(self) -> None:
-        """Write the changed groups' DNS records to `zone`, which the DNS thread is already serving."""
+    def update_zone(self, balanced: frozenset[int] | None = None) -> None:
+        """Write the changed groups' DNS records to `zone`, which the DNS thread is already serving.
+
+        Only virtual IPs of the `balanced` IP versions get records. None stands for those of the last call.
+        """
+        if balanced is not None and balanced != self._balanced:
+            self._balanced = balanced
+            self._outdated_names.update(self._virtuals)
         for mark in sorted(self._outdated_names):
-            self.zone.update(mark, self._group(mark), *self._endpoints(mark))
+            group = self._group(mark)
+            if group and any(each.version not in self._balanced for each in group.virtual):
+                group = replace(group, virtual=tuple(e for e in group.virtual if e.version in self._balanced))
+            self.zone.update(mark, group, *self._endpoints(mark))
         self._outdated_names.clear()
 
     def has_serving(self, mark: str) -> bool:

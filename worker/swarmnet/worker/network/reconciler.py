@@ -298,7 +298,7 @@ class NetworkReconciler:
         self._track_unserved(report)
         if not error:
             self._gateways = {each.id: report.gateway_of(each.id) for each in sandboxes if each.extra_hosts}
-        await self._update_dns(assignment, sandboxes, groups)
+        await self._update_dns(assignment, sandboxes, groups, report)
         # A new endpoint is published only once its interface exists.
         if connected != existing:
             self._announcer.publish(assignment, connected)
@@ -425,10 +425,14 @@ class NetworkReconciler:
         self._unserved = unserved
 
     async def _update_dns(
-        self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], groups: Mapping[str, NetworkGroups]
+        self,
+        assignment: NetworkAssignment,
+        sandboxes: Iterable[Sandbox],
+        groups: Mapping[str, NetworkGroups],
+        report: Report,
     ) -> None:
         for network in groups.values():
-            network.update_zone()
+            network.update_zone(report.balanced)
         self.zones = {id_: each.zone for id_, each in groups.items()}
         if self._serve_dns is not None:
             served = [each for each in sandboxes if each.in_use or each.id in self._connected]

@@ -23,9 +23,6 @@ from swarmnet.core.network.extra_hosts import host_pairs
 from swarmnet.core.network.policy import PROTOCOLS, Mode, covers, port_range
 from swarmnet.core.text.timestamps import stamp
 
-NODE_FEATURE: Final = "egress-policy"
-"""The feature that a worker reports if its kernel can enforce egress rules."""
-NODE_NEEDS: Final = "The node needs libnftables, and Linux 5.16 or later with the netdev family of nftables."
 TABLE_NAME: Final = "swarmnet-allow-to"
 _TABLE, _LINK_TABLE = f"inet {TABLE_NAME}", f"netdev {TABLE_NAME}"
 _REMOVE_LINK_TABLE: Final = (f"add table {_LINK_TABLE}", f"delete table {_LINK_TABLE}")

@@ -7,6 +7,9 @@ from the map's capacity down to 1, which gives each backend its share to within 
 So adding a backend adds one element, whatever the number of services. A verdict map with a chain for each n
 would make the kernel validate all its elements on each change. The retries also cover the instant in which
 some kernels miss an element that is being replaced.
+
+nftables 1.0.2 refuses a random number within a key. With `via_priority`, the rules first store the slot in
+the priority of the connection's first packet, which the kernel resets when the packet leaves the sandbox.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ _MIN_CAPACITY: Final = 8
 _TRIES: Final = 7
 """The lookups in each range. Over half of the smallest range that covers all slots is in use."""
 _PORT: Final = "meta l4proto . th dport"
+_RANDOM: Final = "numgen random mod"
 _SLOT: Final = struct.Struct("=I")
 
 Elements: TypeAlias = Mapping[str, Mapping[bytes, bytes]]
@@ -49,23 +53,32 @@ class BackendMap(NamedTuple):
     def companion(self) -> str:
         return f"{'port_targets' if self.of_ports else 'vips_refused'}{self.version}"
 
-    def declarations(self) -> Iterator[str]:
-        yield f"map {self.name} {{ typeof {self._key(1)} : {FAMILY[self.version]} daddr; }}"
+    def declarations(self, *, via_priority: bool = False) -> Iterator[str]:
+        if via_priority:
+            address = f"ipv{self.version}_addr"
+            frontend = "inet_proto . inet_service" if self.of_ports else address
+            yield f"map {self.name} {{ type {frontend} . classid : {address}; }}"
+        else:
+            yield f"map {self.name} {{ typeof {self._key(f'{_RANDOM} 1')} : {FAMILY[self.version]} daddr; }}"
         if self.of_ports:  # nft 1.0.6 cannot reuse a map whose values are an address and a port
             yield f"map {self.companion} {{ type inet_proto . inet_service : inet_service; }}"
         else:
             yield f"set {self.companion} {{ type ipv{self.version}_addr; }}"
 
-    def translations(self, capacity: int) -> Iterator[str]:
+    def translations(self, capacity: int, *, via_priority: bool = False) -> Iterator[str]:
         """Yield the DNAT statements for frontends with up to `capacity` backends, a power of two."""
         port = f" : {_PORT} map @{self.companion}" if self.of_ports else ""
         ranges = [capacity >> shift for shift in range(capacity.bit_length())]
         for slots in (*(each for each in ranges for _ in range(min(each - 1, _TRIES))), 1, 1):
-            yield f"dnat {FAMILY[self.version]} to {self._key(slots)} map @{self.name}{port}"
+            draw, slot = "", f"{_RANDOM} {slots}"
+            if via_priority:  # old versions also want a protocol match before a port mapping
+                draw = f"{'meta l4proto { 6, 17 } ' * self.of_ports}meta priority set {slot} "
+                slot = "meta priority"
+            yield f"{draw}dnat {FAMILY[self.version]} to {self._key(slot)} map @{self.name}{port}"
 
-    def _key(self, slots: int) -> str:
+    def _key(self, slot: str) -> str:
         frontend = _PORT if self.of_ports else f"{FAMILY[self.version]} daddr"
-        return f"{frontend} . numgen random mod {slots}"
+        return f"{frontend} . {slot}"
 
 
 def capacities(balancer: Balancer) -> dict[BackendMap, int]:

@@ -27,6 +27,8 @@ TABLE: Final = "swarmnet"
 MARKER_PREFIX: Final = "mark-"
 MARKER: Final = MARKER_PREFIX + "nat"
 """An empty chain that tells later workers that the sandbox uses NAT. Up to 0.2.0 it ended in a digest."""
+PRIORITY_MARKER: Final = "via-priority"
+"""An empty chain that tells later workers that the maps have the form for nftables 1.0.2."""
 _UNMASQUERADED: Final = 1
 """The packet mark, within a mesh sandbox, of a connection that keeps its client's address."""
 
@@ -77,18 +79,23 @@ def zone_rules(path: ReturnPath) -> RuleSet:
     return RuleSet(ZONE_TABLE, rules, keep_table=True)
 
 
-def map_rules(balancer: Balancer, capacities: Mapping[BackendMap, int]) -> RuleSet:
+def map_rules(
+    balancer: Balancer, capacities: Mapping[BackendMap, int], *, via_priority: bool = False
+) -> RuleSet:
     """Return a sandbox's rules for nftables, which look the backends up in maps of these capacities."""
     rules, declarations = list(_common_rules(balancer)), [f"chain {MARKER} {{ }}"]
+    if via_priority:
+        declarations.append(f"chain {PRIORITY_MARKER} {{ }}")
     if balancer.ports:
         # Other nodes do not lower their MTU for a drained one, so its mesh asks for smaller segments.
         rules.insert(0, Rule(_POSTROUTING, "", nft="tcp flags syn tcp option maxseg size set rt mtu"))
     # While the worker restarts, a DNS client must time out and retry. After an ICMP error it would give up.
     rules.append(Rule(_REFUSED, "drop", source=RESOLVER_ADDRESS, nft="icmp type destination-unreachable"))
     for each, capacity in capacities.items():
-        declarations += each.declarations()
+        declarations += each.declarations(via_priority=via_priority)
         chain = _PREROUTING if each.of_ports else _OUTPUT
-        rules += (Rule(chain, "", version=each.version, nft=text) for text in each.translations(capacity))
+        translations = each.translations(capacity, via_priority=via_priority)
+        rules += (Rule(chain, "", version=each.version, nft=text) for text in translations)
         if not each.of_ports:
             rules.append(Rule(_REFUSED, "reject", nft=f"{FAMILY[each.version]} daddr @{each.companion}"))
     return RuleSet(TABLE, tuple(rules), tuple(declarations), keep_table=True)

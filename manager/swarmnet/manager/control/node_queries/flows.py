@@ -11,6 +11,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core import abilities
+from swarmnet.core.abilities import Ability
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.network import egress_policy, policy
@@ -92,7 +94,7 @@ class FlowHandlers(HandlerGroup):
             each
             for each in state.all(types.Node)
             if each.meta.id in present
-            or (each.role == types.ROLE_WORKER and (ids or policy.NODE_FEATURE in each.capabilities.features))
+            or (each.role == types.ROLE_WORKER and (ids or abilities.has(each, Ability.NETWORK_POLICY)))
         ]
         question = flows.FlowsQuestion(network_id=network_id, egress_of=ids, service_ids=ids, clear=clear)
         answers = await self._context.ask(

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core import abilities
+from swarmnet.core.abilities import Ability
 from swarmnet.core.docker.option_labels import STATEFUL
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network import egress_policy, policy
@@ -98,7 +100,7 @@ def _esp_warnings(
     """Return a warning for each encrypted network in the spec if no worker's kernel supports ESP."""
     encrypted = [each for each in networks if needs_esp(each)]
     workers = [each for each in transaction.scan(types.Node) if each.role == types.ROLE_WORKER]
-    if not encrypted or any(each.capabilities.esp for each in workers):
+    if not encrypted or any(abilities.has(each, Ability.ESP) for each in workers):
         return []
     return [_warning(each, spec.name) for each in encrypted]
 

@@ -17,6 +17,7 @@ from typing import Final, ParamSpec, TypeVar
 
 import structlog
 
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.core.network.datapath.desired import (
@@ -36,8 +37,6 @@ from swarmnet.worker.network.ipsec.probes import PeerProbes, exchange, peer_prob
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, counters
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.nat.host_ports import HostPorts
-from swarmnet.worker.network.policy.egress import can_enforce_egress
-from swarmnet.worker.network.policy.enforcer import can_enforce
 
 log = structlog.get_logger()
 
@@ -68,6 +67,7 @@ class Datapath:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="datapath")
         self._writer = Writer(run_dir, state_dir, self._thread, offload=offload)
         self._capability = Capability(esp=False, reason="the data path is not started")
+        self.abilities: list[types.HostAbility] = []
         self._started = self._has_applied = False
         self._guard: firewall.Firewall | None = None
         self._accept_ipsec: firewall.Firewall | None = None
@@ -80,7 +80,7 @@ class Datapath:
         self.on_applied: Callable[[Desired], None] = lambda _: None
 
     async def start(self) -> Capability:
-        """Open the netlink sockets, test ESP support and install the firewall guard, without disturbing
+        """Open the netlink sockets, probe the host and install the firewall guard, without disturbing
         traffic.
 
         A later call retries what failed. Raise Internal if an earlier release's ledger is damaged, and
@@ -88,6 +88,7 @@ class Datapath:
         """
         if not self._started:
             await self._run(self._writer.open)
+            self.abilities = await self._run(self._writer.probe_abilities)
             self._started = True
         if not self._capability.esp:
             before = self._capability
@@ -161,14 +162,6 @@ class Datapath:
     async def tunnels(self) -> tuple[NetworkTunnels, ...]:
         """Return the SA statistics of each encrypted network; empty before the first `apply`."""
         return await self._run(self._writer.tunnels)
-
-    async def can_enforce_policy(self) -> bool:
-        """Report whether this host can enforce network policy. Only the first call tests it."""
-        return await self._run(can_enforce)
-
-    async def can_enforce_egress(self) -> bool:
-        """Report whether this host can enforce egress rules. Only the first call tests it."""
-        return await self._run(can_enforce_egress)
 
     def admit_resolved(self, sandbox_id: str, name: str, addresses: Sequence[bytes]) -> Future[None] | None:
         """Tell a sandbox's egress policy the packed addresses of a DNS answer, from the DNS thread.

@@ -63,6 +63,7 @@ class Report:
     shadowed      the host route that a network's subnet overlaps, by subnet
     lost_keys     the IDs of the networks whose traffic waits for a key rotation, because SAs were lost
     conflicts     a summary of new conflicts over published ports, which are already logged
+    balanced      the IP versions whose virtual IPs are translated; None if the pass did not get that far
     """
 
     networks: dict[str, NetworkReport] = field(default_factory=dict)
@@ -73,6 +74,7 @@ class Report:
     shadowed: Mapping[str, str] = field(default_factory=dict)
     lost_keys: frozenset[str] = frozenset()
     conflicts: str = ""
+    balanced: frozenset[int] | None = field(default=None, compare=False)
     gateway: str = ""
     disconnected: frozenset[str] = frozenset()
     lost: frozenset[str] = frozenset()

@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 import structlog
 
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.core.network.datapath.admission import (
@@ -44,6 +45,7 @@ from swarmnet.core.network.datapath.plan import PutPolicy, RemoveSandbox, plan
 from swarmnet.core.network.datapath.repairs import Repairs, leave_alone
 from swarmnet.core.network.datapath.xfrm import guards
 from swarmnet.core.network.firewall.model import version_of
+from swarmnet.worker.network.abilities import back_end_of, probe_network
 from swarmnet.worker.network.datapath import settings, stop_record
 from swarmnet.worker.network.datapath.fixed_tables import FixedTables
 from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
@@ -138,6 +140,14 @@ class Writer:
         self.ipsec = Ipsec(None, self.ledger, self.offload.installing_sas)
         self._kernel = Kernel(self.links, self.ipsec, self._balancers)
         self._is_open = True
+
+    def probe_abilities(self) -> list[types.HostAbility]:
+        """Return the host's abilities to balance and to enforce policy, and adopt their back end."""
+        table = probe_network()
+        self._balancers.back_end = chosen = back_end_of(table)
+        if chosen is not None:
+            log.info("load balancer back end selected", by=chosen.name)
+        return table
 
     def prepare(self) -> None:
         extend_half_closed_timeout(self._half_closed)
@@ -392,6 +402,7 @@ class Writer:
             gateway=bridge.addresses[0].partition("/")[0] if bridge and bridge.addresses else "",
             disconnected=disconnected(failed, self._cached_layout()),
             lost=gone,
+            balanced=self._balancers.ip_versions(),
         )
 
     def flows(self, question: FlowsQuestion) -> NodeFlows:

@@ -17,6 +17,8 @@ from contextlib import suppress
 from functools import cache
 from typing import Final
 
+from swarmnet.core.errors import NotSupportedHere
+from swarmnet.host.system import distribution
 from swarmnet.host.system.libc import check, libc
 from swarmnet.worker.network.overlay.namespaces import enter_namespace_of, in_namespace_of
 
@@ -29,6 +31,24 @@ _unclosed: Final = deque[Future[None]]()
 def run(rules: str) -> None:
     """Run nft commands as one transaction in the calling thread's namespace. Raise OSError if refused."""
     _runner().submit(_run, rules, threading.get_native_id()).result()
+
+
+def is_installed() -> bool:
+    try:
+        _library()
+    except OSError:
+        return False
+    return True
+
+
+def check_version() -> None:
+    """Raise NotSupportedHere for a library before 1.0.2, which can abort the process instead of refusing."""
+    if is_installed() and not hasattr(_library(), "nft_ctx_get_optimize"):  # it has no version call
+        raise NotSupportedHere(
+            "this host's nftables is too old: a worker needs 1.0.2 or later",
+            hint=f"Upgrade it with `{distribution.install_command('nft')}`. If that offers no newer version, "
+            "upgrade the distribution.",
+        )
 
 
 def _run(rules: str, caller: int) -> None:

@@ -137,6 +137,7 @@ class XtablesNat:
     """The iptables-legacy implementation of `balancers.Translation`."""
 
     name = "iptables"
+    ip_versions = frozenset({4})
 
     def __init__(self, namespace: _Namespace, _restore: Callable[[], None]) -> None:
         self._entered = namespace.entered

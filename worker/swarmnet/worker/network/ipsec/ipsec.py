@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, TypeVar
@@ -17,6 +17,7 @@ from swarmnet.core.network.datapath.plan import PutSa
 from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.secret import SecretBytes
+from swarmnet.host.system import kernel_setup
 from swarmnet.worker.network.datapath.outcome import Outcome
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.ipsec.ledger import Count, Ledger
@@ -27,9 +28,15 @@ _PROBE_SPI: Final = 0x000F_E57A
 _LOOPBACK: Final = "127.0.0.1"
 _MODULES: Final = {
     errno.EPROTONOSUPPORT: "esp4",
-    errno.ENOSYS: "gcm, seqiv and aes",
-    errno.ENOENT: "gcm, seqiv and aes",
+    errno.ENOSYS: "gcm seqiv aes",
+    errno.ENOENT: "gcm seqiv aes",
 }
+_ALL_MODULES: Final = "xfrm_user esp4 gcm seqiv"
+_BLOCKED_HINT: Final = (
+    "Such a block usually guards against a kernel flaw like CVE-2026-43284, so update the kernel before you "
+    "lift it. Unencrypted networks work meanwhile. To publish ports without encryption, replace the ingress "
+    "network with `swarmnet network create --ingress --opt encrypted=false ingress`."
+)
 _BATCH_SIZE: Final = 64
 Owned = TypeVar("Owned", Policy, Sa)
 Encode = Callable[[Owned], tuple[Message, ...]]
@@ -234,15 +241,19 @@ def _describe(item: Policy | Sa) -> str:
     return f"guard {item.direction.name.lower()}" if item.guard else f"policy to {item.destination}"
 
 
+def try_esp() -> None:
+    """Do what `Ipsec.probe` does, in the calling thread's namespace."""
+    with closing(_open_xfrm()) as netlink:
+        _probe_esp(netlink)
+
+
 def _open_xfrm() -> Netlink:
     """Open an XFRM socket in the calling thread's namespace. Raise NotSupportedHere if there is no XFRM."""
     try:
         return Netlink(NETLINK_XFRM)
     except OSError as error:
-        raise NotSupportedHere(
-            f"this kernel offers no IPsec configuration (XFRM netlink: {error.strerror})",
-            hint="Load the kernel module xfrm_user.",
-        ) from error
+        reason = f"this kernel offers no IPsec configuration (XFRM netlink: {error.strerror})"
+        raise _refusal(reason, error, "xfrm_user") from error
 
 
 def _probe_esp(netlink: Netlink) -> None:
@@ -253,15 +264,14 @@ def _probe_esp(netlink: Netlink) -> None:
     try:
         netlink.execute(xfrm.new_sa(sa))
     except NetlinkError as error:
-        raise NotSupportedHere(
-            f"this kernel cannot do AES-256-GCM ESP: {error.strerror} (errno {error.errno})",
-            hint=_hint(error),
-        ) from error
+        reason = f"this kernel cannot do AES-256-GCM ESP: {error.strerror} (errno {error.errno})"
+        raise _refusal(reason, error, _MODULES.get(error.errno or 0, _ALL_MODULES)) from error
     netlink.execute(xfrm.delete_sa(sa))
 
 
-def _hint(error: NetlinkError) -> str:
+def _refusal(reason: str, error: OSError, modules: str) -> NotSupportedHere:
     if error.errno == errno.EPERM:
-        return "The worker needs the capability CAP_NET_ADMIN."
-    modules = _MODULES.get(error.errno or 0, "xfrm_user, esp4, gcm and seqiv")
-    return f"Load the kernel modules: {modules}; or run a kernel that has them."
+        return NotSupportedHere(reason, hint="The worker needs the capability CAP_NET_ADMIN.")
+    if block := kernel_setup.module_block(_ALL_MODULES.split()):  # modprobe would override a blacklist
+        return NotSupportedHere(f"ESP is blocked on purpose: {block}", hint=_BLOCKED_HINT)
+    return NotSupportedHere(reason, hint=kernel_setup.modules_remedy(modules))

@@ -1,9 +1,9 @@
-"""Load balancers in sandboxes, using whichever NAT back end the kernel has.
+"""Load balancers in sandboxes, using the NAT back end that the host's abilities name.
 
 A worker installs each balancer in full once, because its predecessor may have been killed halfway, and then
 applies only changes. The rules also redirect DNS to the resolver's port, which leaves port 53 free for the
 container. A sandbox that needs only that redirect gets dns_redirect.py instead, and so avoids connection
-tracking. A sandbox that has used NAT keeps it, so that its connections survive.
+tracking. A sandbox that has used NAT keeps it, in the same back end, so that its connections survive.
 """
 
 from __future__ import annotations
@@ -14,25 +14,28 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 import structlog
 
 from swarmnet.core.network.datapath.balancing import Balancer, Change, ChangeCache, stale_flow_test
-from swarmnet.core.network.firewall.balancer import MARKER_PREFIX
+from swarmnet.core.network.firewall.balancer import MARKER_PREFIX, PRIORITY_MARKER
 from swarmnet.worker.compat import legacy_ipvs
 from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.firewall.tables import close_later
 from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import dns_redirect, return_path
-from swarmnet.worker.network.nat.nftables_nat import NftablesNat
+from swarmnet.worker.network.nat.nftables_nat import NftablesNat, OldNftablesNat
 from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, set_timeouts, timeout_settings
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 log = structlog.get_logger()
 
+BackEnd: TypeAlias = type[NftablesNat | XtablesNat]
+BACK_ENDS: Final[tuple[BackEnd, ...]] = (NftablesNat, OldNftablesNat, XtablesNat)
+"""In the order of preference."""
 _EMPTY: Final = Balancer()
 _FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
 _FORWARD_V6: Final = Path("/proc/sys/net/ipv6/conf/all/forwarding")
@@ -41,6 +44,8 @@ _FORWARD_V6: Final = Path("/proc/sys/net/ipv6/conf/all/forwarding")
 
 class Translation(Protocol):
     """The NAT rules of one sandbox in one back end. Its methods raise OSError, and keep open connections."""
+
+    ip_versions: frozenset[int]
 
     def install(self, balancer: Balancer, everything: Change) -> None:
         """Replace whatever is installed, without a gap. `everything` adds all of the balancer's frontends."""
@@ -73,14 +78,19 @@ class _Installed:
 
 
 class Balancers:
-    """The load balancers of all sandboxes. They use nftables if it works, and otherwise iptables."""
+    """The load balancers of all sandboxes. New ones get `back_end`, which is None on a host without NAT."""
 
     def __init__(self, namespaces: Namespaces, tables: NamespaceTables) -> None:
         self._namespaces, self._tables = namespaces, tables
-        self._kinds: tuple[type[NftablesNat | XtablesNat], ...] = (NftablesNat, XtablesNat)
+        self.back_end: BackEnd | None = None
         self._installed: dict[str, _Installed] = {}
         self._changes = ChangeCache()
         self._postponed: list[tuple[str, Change]] | None = None
+
+    def ip_versions(self) -> frozenset[int]:
+        """Return the IP versions whose virtual IPs every sandbox translates."""
+        in_use = {each.nat.ip_versions for each in self._installed.values() if each.nat is not None}
+        return self.back_end.ip_versions.intersection(*in_use) if self.back_end else frozenset()
 
     @contextmanager
     def updating(self) -> Iterator[None]:
@@ -167,22 +177,25 @@ class Balancers:
             return installed.nat.is_installed()
         if not self._namespaces.cached(sandbox, dns_redirect.is_installed):
             return False
-        if installed is None and not self._has_nat(sandbox):
+        if installed is None and not self._used_back_ends(sandbox):
             self._installed[sandbox] = _Installed(_EMPTY)
         return sandbox in self._installed
 
-    def _has_nat(self, sandbox: str) -> bool:
-        """Report whether any worker has installed NAT rules in a sandbox."""
-        names: list[str] = []
-        for kind in self._kinds:
+    def _used_back_ends(self, sandbox: str) -> list[BackEnd]:
+        """Return the back ends in which any worker has installed NAT rules in a sandbox."""
+        used: list[BackEnd] = []
+        for kind in (NftablesNat, XtablesNat):
             with closing(kind(self._tables.of(sandbox), partial(self._reinstall, sandbox))) as nat:
-                names += nat.names()
-        return legacy_ipvs.was_used(names) or any(each.startswith(MARKER_PREFIX) for each in names)
+                names = nat.names()
+            if legacy_ipvs.was_used(names) or any(each.startswith(MARKER_PREFIX) for each in names):
+                used.append(OldNftablesNat if PRIORITY_MARKER in names else kind)
+        return used
 
     def _install(self, sandbox: str, balancer: Balancer) -> None:
         """Install a balancer in full. Raise OSError with each back end's error if none works."""
-        errors, had_nat = [], self._has_nat(sandbox)
-        if not (balancer.virtuals or balancer.ports or balancer.has_return_path or had_nat):
+        errors, used = [], self._used_back_ends(sandbox)
+        has_virtuals = balancer.virtuals and self.back_end  # without a back end, DNS gives out none
+        if not (has_virtuals or balancer.ports or balancer.has_return_path or used):
             try:
                 with self._namespaces.entered(sandbox):
                     dns_redirect.install(adopted=self._namespaces.is_adopted(sandbox))
@@ -191,19 +204,17 @@ class Balancers:
             else:
                 self._installed[sandbox] = _Installed(balancer)
                 return
-        for kind in self._kinds:
+        own = [self.back_end] if self.back_end else []
+        for kind in own if self.back_end in used else used + own:
             try:
                 nat = kind(self._tables.of(sandbox), partial(self._reinstall, sandbox))
-                self._install_nat(sandbox, nat, balancer, had_nat=had_nat)
+                self._install_nat(sandbox, nat, balancer, had_nat=bool(used))
             except OSError as error:
                 self.forget(sandbox)
                 errors.append(f"{kind.name}: {error.strerror or error}")
             else:
-                if self._kinds != (kind,):
-                    log.info("load balancer back end selected", by=kind.name)
-                self._kinds = (kind,)
                 return
-        raise OSError(f"the kernel has no usable NAT ({'; '.join(errors)})")
+        raise OSError(f"the kernel has no usable NAT ({'; '.join(errors) or 'see `swarmnet doctor`'})")
 
     def _install_nat(self, sandbox: str, nat: Translation, balancer: Balancer, *, had_nat: bool) -> None:
         self._installed[sandbox] = _Installed(balancer, nat)

@@ -59,6 +59,8 @@ class NftablesNat:
     """The nftables implementation of `balancers.Translation`."""
 
     name = "nftables"
+    ip_versions = frozenset({4, 6})
+    _via_priority = False
 
     def __init__(self, ruleset: Ruleset, restore: Callable[[], None]) -> None:
         self._ruleset, self._restore = ruleset, restore
@@ -121,12 +123,13 @@ class NftablesNat:
         self._ruleset.disown(_KIND)
 
     def _declare_maps(self) -> None:
-        declarations = "".join(f"{line}\n" for each in self._capacities for line in each.declarations())
+        maps = (each.declarations(via_priority=self._via_priority) for each in self._capacities)
+        declarations = "".join(f"{line}\n" for lines in maps for line in lines)
         self._ruleset.run(f"table inet {TABLE} {{\n{declarations}}}\n")
 
     def _rules(self, balancer: Balancer, *, recreate: bool = False) -> str:
         """Return the commands that replace the rules. The maps keep their elements, unless `recreate`."""
-        rule_sets = [UDP_COUNTER, map_rules(balancer, self._capacities)]
+        rule_sets = [UDP_COUNTER, map_rules(balancer, self._capacities, via_priority=self._via_priority)]
         if balancer.has_return_path:
             rule_sets.append(RETURN_MARKS)
         return "".join(transaction(each, recreate=recreate) for each in rule_sets)
@@ -168,6 +171,13 @@ class NftablesNat:
         except NetlinkError:
             return []  # the kernel has no nftables
         return [attributes(each[4:]) for each in found]
+
+
+class OldNftablesNat(NftablesNat):
+    """The same maps, with rules that nftables 1.0.2 accepts (backend_maps.py)."""
+
+    name = "nftables-1.0.2"
+    _via_priority = True
 
 
 def _rule_inputs(balancer: Balancer) -> object:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor, Future
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -20,12 +20,12 @@ from typing import Final, TypeAlias
 import structlog
 
 from swarmnet.api.v1.flows_pb2 import Flow
+from swarmnet.core.abilities import POLICY_NEEDS, Ability
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.datapath.desired import DesiredSandbox, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.enforcement.egress import (
-    NODE_NEEDS,
     REMOVE,
     TABLE_NAME,
     Counted,
@@ -35,7 +35,7 @@ from swarmnet.core.network.enforcement.egress import (
 )
 from swarmnet.core.network.enforcement.resolved_names import Pair
 from swarmnet.core.network.policy import Mode
-from swarmnet.worker.network.firewall.namespace_tables import LiveTable, NamespaceTables, Ruleset, refusal_of
+from swarmnet.worker.network.firewall.namespace_tables import LiveTable, NamespaceTables, Ruleset
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, address_text
@@ -56,16 +56,6 @@ _MAX_UNTAKEN: Final = 8192
 _IN_USE_S: Final = 10.0
 """How long the addresses that a task without a policy uses are taken to be the same."""
 _LOG_PERIOD_S: Final = 60.0
-
-
-@cache
-def can_enforce_egress() -> bool:
-    """Report whether this host can load the egress tables, by trying it in an empty namespace."""
-    if reason := refusal_of(
-        EgressTable(EgressPolicy("", Mode.ENFORCE), Link("lo", ("192.0.2.1",))).install()
-    ):
-        log.info("this node cannot enforce egress rules", reason=reason, hint=NODE_NEEDS)
-    return not reason
 
 
 @dataclass(slots=True)
@@ -261,7 +251,9 @@ class EgressEnforcer:
                 ruleset.doubt()
         except OSError as error:
             task.link_index = 0
-            ruleset.fail(declared, OSError(f"{error.strerror or error}. {NODE_NEEDS}"))
+            ruleset.fail(
+                declared, OSError(f"{error.strerror or error}. {POLICY_NEEDS[Ability.EGRESS_POLICY]}")
+            )
 
     def _restore(self, task: _Task) -> None:
         assert task.table is not None

@@ -7,19 +7,20 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 from typing import Final
 
 import structlog
 
+from swarmnet.core.abilities import POLICY_NEEDS, Ability
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, network_name
 from swarmnet.core.network.datapath.layout import Layout
 from swarmnet.core.network.enforcement import ruleset
 from swarmnet.core.network.enforcement.open_connections import Review, Reviewer
 from swarmnet.core.network.enforcement.table import PolicyTable
-from swarmnet.core.network.policy import NODE_NEEDS, Mode
-from swarmnet.worker.network.firewall.namespace_tables import LiveTable, NamespaceTables, Ruleset, refusal_of
+from swarmnet.core.network.policy import Mode
+from swarmnet.worker.network.firewall.namespace_tables import LiveTable, NamespaceTables, Ruleset
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.policy import connections, cut_off, flows
 from swarmnet.worker.network.policy.archive import EGRESS_SCOPE, FlowArchive
@@ -29,16 +30,6 @@ log = structlog.get_logger()
 _KIND: Final = "network policy"
 _NO_TABLE: Final = (errno.ENOENT, errno.EPROTONOSUPPORT, errno.EINVAL, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
 """The errors for a missing table, and for a kernel without nftables."""
-
-
-@cache
-def can_enforce() -> bool:
-    """Report whether this host can load a policy table, by trying it in an empty namespace."""
-    if reason := refusal_of(
-        (*ruleset.reset(), *ruleset.chains(Mode.ENFORCE, ()), *ruleset.add_sandbox("probe"))
-    ):
-        log.warning("this node cannot enforce network policy", reason=reason, hint=NODE_NEEDS)
-    return not reason
 
 
 @dataclass(slots=True)
@@ -108,7 +99,7 @@ class Enforcer:
     def refresh_flows(self, network_id: str) -> None:
         """Copy a network's flows to the archive. Raise FailedPrecondition if its table is not installed."""
         if failure := self._failures.get(network_name(network_id)):
-            raise FailedPrecondition(failure, hint=NODE_NEEDS)
+            raise FailedPrecondition(failure, hint=POLICY_NEEDS[Ability.NETWORK_POLICY])
         if network_id in self._installed:
             self._collect(network_id)
 

@@ -6,6 +6,7 @@ task. If the host cannot enforce a requested limit, the task does not start.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -15,7 +16,9 @@ from typing import Final
 import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.abilities import Ability
 from swarmnet.core.errors import NotSupportedHere
+from swarmnet.host.system import kernel_setup
 from swarmnet.worker.orchestrator.sandbox import device_rule
 
 log = structlog.get_logger()
@@ -38,6 +41,33 @@ _RULES: Final = frozenset(
     f"c {major}:{minor} rwm" for major, minors in _ALLOWED_DEVICES.items() for minor in minors or "*"
 )
 """The allowed devices in the syntax of cgroup v1."""
+_SAMPLES: Final = {
+    Ability.MEMORY_LIMIT: types.Resources(memory_bytes=1 << 30),
+    Ability.SWAP_LIMIT: types.Resources(memory_bytes=1 << 30, swap_bytes=0),
+    Ability.SWAPPINESS: types.Resources(swappiness=0),
+    Ability.CPU_LIMIT: types.Resources(nano_cpus=10**7),  # cgroup v1 refuses more than an ancestor has
+    Ability.PIDS_LIMIT: types.Resources(pids=100),
+}
+
+
+def probe_limits(root: Path = ROOT) -> list[types.HostAbility]:
+    """Return the host's abilities to limit tasks, by setting each limit on an empty cgroup.
+
+    That has a parent of its own, so that no controller is turned on for the running tasks.
+    """
+    parent, rows = f"{_PARENT}-probe-{secrets.token_hex(4)}", []
+    for ability, limits in _SAMPLES.items():
+        try:
+            limit("task", limits, root, parent)
+        except NotSupportedHere as error:
+            rows.append(ability.absent(error.message, error.hint))
+        else:
+            rows.append(ability.present())
+    for tree in _trees(root):
+        for group in (tree / parent / "task", tree / parent):
+            with suppress(OSError):  # this tree has none
+                group.rmdir()
+    return rows
 
 
 def groups_for(task_id: str, limits: types.Resources) -> list[Path]:
@@ -47,11 +77,11 @@ def groups_for(task_id: str, limits: types.Resources) -> list[Path]:
     return groups + restrict_devices(groups)
 
 
-def limit(task_id: str, limits: types.Resources, root: Path = ROOT) -> list[Path]:
+def limit(task_id: str, limits: types.Resources, root: Path = ROOT, under: str = _PARENT) -> list[Path]:
     """Create and return the cgroups that enforce `limits`. Raise NotSupportedHere if the host cannot."""
     groups = []
     for controller, settings in _settings(limits):
-        version, group = _make(root, controller, task_id)
+        version, group = _make(root, controller, task_id, under)
         for name, value in settings[version - 1].items():
             _set(group / name, value)
         groups.append(group)
@@ -150,7 +180,7 @@ def _v2_root(root: Path) -> Path:
     return root if (root / "cgroup.controllers").exists() else root / "unified"
 
 
-def _make(root: Path, controller: str, task_id: str) -> tuple[int, Path]:
+def _make(root: Path, controller: str, task_id: str, under: str = _PARENT) -> tuple[int, Path]:
     """Create the task's cgroup for a controller. Return the cgroup version and the path."""
     v2 = _v2_root(root)
     try:
@@ -158,18 +188,20 @@ def _make(root: Path, controller: str, task_id: str) -> tuple[int, Path]:
             version, parent = 1, root / controller
         elif v2 == root or controller in _controllers(v2):
             version, parent = 2, v2
-            (parent / _PARENT).mkdir(exist_ok=True)
-            for each in (parent, parent / _PARENT):
+            (parent / under).mkdir(exist_ok=True)
+            for each in (parent, parent / under):
                 (each / "cgroup.subtree_control").write_text(f"+{controller}")
         else:
             raise FileNotFoundError(2, f"{root} has no such controller")
-        group = parent / _PARENT / task_id
+        group = parent / under / task_id
         group.mkdir(parents=True, exist_ok=True)
         group.chmod(0o755)  # every user of the task may read its limits
     except OSError as error:
         raise NotSupportedHere(
             f"this node cannot limit {controller}: {error.strerror}",
-            hint=f"Mount cgroups at {root} with the {controller} controller, or remove the limit.",
+            hint=kernel_setup.controller_remedy(controller)
+            or f"Mount cgroups at {root} with the {controller} controller and restart swarmnet-worker, "
+            "or remove the limit.",
         ) from None
     return version, group
 
@@ -180,8 +212,12 @@ def _controllers(v2: Path) -> Sequence[str]:
     return listed.read_text().split() if listed.exists() else ()
 
 
+def _trees(root: Path) -> list[Path]:
+    return [_v2_root(root), *(root / each for each in ("cpu", "memory", "pids"))]
+
+
 def _groups(task_id: str, root: Path) -> Iterator[Path]:
-    for parent in (_v2_root(root), *(root / each for each in ("cpu", "memory", "pids"))):
+    for parent in _trees(root):
         if (group := parent / _PARENT / task_id).is_dir():
             yield group
 

@@ -1,0 +1,112 @@
+"""Tests of the host's table of abilities: its probes, its remedies, and its readers."""
+
+from __future__ import annotations
+
+import errno
+from types import SimpleNamespace
+
+import pytest
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.local_pb2 import LocalInfo
+from swarmnet.cli.doctor.abilities import findings
+from swarmnet.core.abilities import Ability, report
+from swarmnet.core.errors import NotSupportedHere
+from swarmnet.host.system import distribution, kernel_setup
+from swarmnet.worker import abilities
+from swarmnet.worker.network.datapath.datapath import Capability
+from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.ipsec import ipsec
+from swarmnet.worker.orchestrator.sandbox.cgroups import probe_limits
+
+BLOCK = "etc/modprobe.d/frag.conf"
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """A function that gives the host its distribution and files."""
+
+    def make(family, files):
+        monkeypatch.setattr(kernel_setup, "ROOT", tmp_path)
+        monkeypatch.setattr(distribution, "current", lambda: distribution.Distribution(family))
+        for name, text in files.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text)
+
+    return make
+
+
+@pytest.mark.parametrize(
+    ("files", "named"),
+    [
+        ({BLOCK: "# Dirty\n# Frag\nblacklist esp6\ninstall esp4 /bin/false"}, '/bin/false` ("Dirty Frag")'),
+        ({BLOCK: "blacklist \\\n xfrm-user"}, f"/{BLOCK} has `blacklist xfrm-user`"),
+        ({"proc/cmdline": "ro module_blacklist=rxrpc,esp4"}, "(/proc/cmdline) has `module_blacklist=esp4`"),
+        ({"proc/cmdline": "modprobe.blacklist=esp4"}, "`modprobe.blacklist=esp4`"),
+        ({"proc/sys/kernel/modules_disabled": "1"}, "modules_disabled"),
+        ({BLOCK: "# blacklist esp4\nblacklist esp4_offload\ninstall esp4 modprobe -i esp4"}, ""),
+        ({BLOCK: "", "lib/modprobe.d/frag.conf": "blacklist esp4"}, ""),
+    ],
+)
+def test_blocked_esp_is_named_and_never_advised_to_load(host, monkeypatch, files, named):
+    def refuse(_):
+        raise OSError(errno.EPROTONOSUPPORT, "Protocol not supported")
+
+    host("rhel", files)
+    monkeypatch.setattr(ipsec, "Netlink", refuse)
+    with pytest.raises(NotSupportedHere) as refused:
+        ipsec.try_esp()
+    hint = refused.value.hint
+    assert named in refused.value.message
+    assert ("encrypted=false" in hint) == bool(named)
+    assert ("modprobe" in hint) == ("dnf install" in hint) == (not named)
+
+
+@pytest.mark.parametrize(
+    ("family", "files", "remedy"),
+    [
+        ("debian", {"boot/firmware/cmdline.txt": ""}, "`cgroup_enable=memory` to /boot/firmware/cmdline.txt"),
+        ("ubuntu", {}, "update-grub"),
+        ("rhel", {}, "grubby"),
+    ],
+)
+def test_doctor_gives_the_distributions_remedy_for_a_disabled_controller(
+    host, tmp_path, family, files, remedy
+):
+    host(family, {"proc/cmdline": "cgroup_disable=memory", "cg/cpu/tasks": "", "cg/pids/tasks": "", **files})
+    found = {each.subject: each for each in findings(LocalInfo(abilities=probe_limits(tmp_path / "cg")))}
+    assert found["abilities"].message == "cpu-limit, pids-limit"
+    assert remedy in found["memory-limit"].fix
+
+
+@pytest.mark.extended
+def test_doctor_runs_the_probes_without_a_worker():
+    assert "ipv6-balancing (nftables" in next(findings(None)).message
+
+
+def test_old_nftables_is_refused_before_any_rule(monkeypatch, capsysbinary):
+    monkeypatch.setattr(libnftables, "_library", SimpleNamespace)
+    abilities.main()
+    assert "needs 1.0.2 or later" in LocalInfo.FromString(capsysbinary.readouterr().out).error
+
+
+@pytest.mark.parametrize("unreachable", ["", "its address is gone"])
+def test_older_managers_get_their_fields(unreachable):
+    sent = types.NodeCapabilities(unreachable=unreachable)
+    report([e.absent("old") if e is Ability.EGRESS_POLICY else e.present() for e in Ability], sent)
+    assert (sent.esp, sent.esp_reason, sent.features) == (not unreachable, unreachable, ["network-policy"])
+    assert Ability.ESP.row_in(sent.abilities).available == sent.esp
+
+
+async def test_esp_is_probed_until_it_works(monkeypatch):
+    monkeypatch.setattr(abilities, "_POLL_S", 0.0)
+    reasons, reported = iter(["no xfrm_user", "no xfrm_user", "no esp4\nLoad it.", ""]), []
+
+    async def start():
+        return Capability(not (reason := next(reasons)), reason)
+
+    datapath = SimpleNamespace(start=start, abilities=[])
+    own = abilities.Abilities(datapath, lambda: reported.extend(own.table), runs_tasks=False)
+    await own.begin()
+    await own.run()
+    assert reported == [Ability.ESP.absent("no esp4", "Load it."), Ability.ESP.present()]

@@ -1,0 +1,78 @@
+"""Probes of the host's network abilities. Each installs the real rules in a temporary namespace."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.abilities import POLICY_NEEDS, Ability
+from swarmnet.core.network.datapath.balancing import Balancer, Change, MeshPort, VirtualIp
+from swarmnet.core.network.enforcement import ruleset
+from swarmnet.core.network.enforcement.egress import EgressPolicy, EgressTable, Link
+from swarmnet.core.network.policy import Mode
+from swarmnet.host.system import distribution, kernel_setup
+from swarmnet.worker.network.firewall import libnftables
+from swarmnet.worker.network.firewall.namespace_tables import Ruleset, refusal_of
+from swarmnet.worker.network.nat.balancers import BACK_ENDS, BackEnd
+from swarmnet.worker.network.overlay.namespaces import in_temporary_namespace
+
+_V4, _V6 = ("192.0.2.2", "192.0.2.3"), ("2001:db8::2", "2001:db8::3")
+_BALANCER: Final = Balancer(
+    (VirtualIp("192.0.2.1", _V4), VirtualIp("2001:db8::1", _V6)), (MeshPort("tcp", 8080, 80, _V4 + _V6),)
+)
+_NAT_MODULES: Final = "nf_tables nft_chain_nat nft_nat nft_masq nft_numgen nft_fib_inet nft_reject_inet"
+_RESTART: Final = "Then restart swarmnet-worker."
+
+
+def probe_network() -> list[types.HostAbility]:
+    """Return the rows for balancing and both policies."""
+    policy = *ruleset.reset(), *ruleset.chains(Mode.ENFORCE, ()), *ruleset.add_sandbox("probe")
+    egress = EgressTable(EgressPolicy("", Mode.ENFORCE), Link("lo", _V4[:1])).install()
+    return [
+        *_balancing(),
+        _policy_row(Ability.NETWORK_POLICY, refusal_of(policy)),
+        _policy_row(Ability.EGRESS_POLICY, refusal_of(egress)),
+    ]
+
+
+def back_end_of(table: list[types.HostAbility]) -> BackEnd | None:
+    """Return the load balancer back end that a table names."""
+    row = Ability.BALANCING.row_in(table)
+    return next((each for each in BACK_ENDS if row is not None and each.name == row.back_end), None)
+
+
+def _balancing() -> list[types.HostAbility]:
+    errors: dict[str, str] = {}
+    working: BackEnd | None = None
+    for kind in BACK_ENDS:
+        try:
+            with in_temporary_namespace(), closing(Ruleset()) as scratch:
+                kind(scratch, lambda: None).install(_BALANCER, Change(Balancer(), _BALANCER))
+        except OSError as error:
+            errors.setdefault(error.strerror or str(error), kind.name)
+        else:
+            working = kind
+            break
+    reason = "; ".join(f"{name}: {error}" for error, name in errors.items())
+    return [
+        ability.present(working.name)
+        if working and version in working.ip_versions
+        else ability.absent(reason, _remedy(f"{kernel_setup.modules_remedy(_NAT_MODULES)} {_RESTART}"))
+        for version, ability in ((4, Ability.BALANCING), (6, Ability.IPV6_BALANCING))
+    ]
+
+
+def _policy_row(ability: Ability, refusal: str) -> types.HostAbility:
+    if not refusal:
+        return ability.present()
+    needs = POLICY_NEEDS[ability]
+    if ability is Ability.EGRESS_POLICY and distribution.current().codename == "jammy":
+        needs += " Run `apt-get install linux-generic-hwe-22.04`, and reboot."
+    return ability.absent(refusal, _remedy(needs))
+
+
+def _remedy(for_kernel: str) -> str:
+    if libnftables.is_installed():
+        return for_kernel
+    return f"Run `{distribution.install_command('nft')}`. {_RESTART}"
