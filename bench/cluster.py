@@ -1,6 +1,6 @@
 """Benchmark of common operations on three managers and three workers.
 
-    python -m bench.cluster [--runs 5] [--kernel host|uml]... [--beside COMMIT]
+    python -m bench.cluster [--runs 5] [--kernel host|auto|uml|qemu]... [--beside COMMIT]
 
 Networks are plain on the host kernel and encrypted on the ESP kernel. Each run starts a new lab and executes
 cluster_run.py in it. A smoke run uses only the host kernel.
@@ -75,13 +75,13 @@ def run_in_lab(
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--runs", type=int, default=5)
-    parser.add_argument("--kernel", choices=("host", "uml"), action="append")
+    parser.add_argument("--kernel", choices=("host", "auto", "uml", "qemu"), action="append")
     parser.add_argument("--beside", default="", metavar="COMMIT", help="compare with this release")
     arguments = parse(parser, runs=1)
     releases = [CURRENT]
     if arguments.beside:
         releases.append(install_release(arguments.beside, compiled=True))
-    kernels = arguments.kernel or (("host",) if arguments.smoke else ("host", "uml"))
+    kernels = arguments.kernel or (("host",) if arguments.smoke else ("host", "auto"))
     with reporting("cluster", smoke=arguments.smoke) as report:
         for kernel in kernels:
             by_release: list[defaultdict[str, list[float]]] = [defaultdict(list) for _ in releases]
@@ -103,7 +103,7 @@ def _report_case(
         target = _TARGET_BESIDE.get(case)
         report.figure(name, unit, ours, target, peer=previous[0], peer_name=beside, in_turns=True)
     else:
-        report.figure(name, unit, ours, targets[kernel == "uml"])
+        report.figure(name, unit, ours, targets[kernel != "host"])
 
 
 if __name__ == "__main__":

@@ -29,6 +29,7 @@ class Part:
     options: str = ""
     needs_esp: bool = False
     """True if even the tests without the marker `kernel` run on a kernel with ESP."""
+    lab_kernel: kernel.Kernel = "auto"
 
     def selects(self, test: str, markers: Collection[str]) -> bool:
         """Report whether the part runs this FILE::TEST, provided that it collects the file."""
@@ -68,7 +69,14 @@ class Part:
         argv += [f"--deselect={TESTS.name}/{each}" for each in self._deselected()]
         argv += [f"{TESTS}/{each}" for each in self.collected()]
         if "kernel" in needed or self.needs_esp or ("root" in needed and kernel.missing_privilege()):
-            return [str(Path(sys.executable).with_name("swarmnet")), "lab", "kernel", "--", *argv]
+            return [
+                str(Path(sys.executable).with_name("swarmnet")),
+                "lab",
+                "kernel",
+                f"--kernel={self.lab_kernel}",
+                "--",
+                *argv,
+            ]
         return ["nice", "-n", str(self.niceness), *argv, f"--basetemp={temporary / self.name}"]
 
 

@@ -24,6 +24,7 @@ _UNITS: Final = (
     Part("core", "unit/core scenarios sim", labs=0, niceness=5),  # it never waits, so it fills the gaps
 )
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
+_STOCK: Final = "e2e/test_stock_kernel_lab.py"
 _DOCKER: Final = "e2e/test_docker_client.py"
 _WITHOUT_TRAEFIK: Final = "-tools/test_traefik.py -tools/test_with_tasks.py"
 # The tests of the modules in core/compile.py.
@@ -75,6 +76,7 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_patching.py",  # explore, and unit/manager/orchestrator/test_evictions.py
         "e2e/test_policy_adoption.py",  # explore, and test_policy_confirmation.py
         "e2e/test_policy_guide.py",  # the same
+        "e2e/test_qemu.py",  # test_stock_kernel_lab.py
         "e2e/test_raft_full_disk.py",  # unit/manager/raft/test_raft_full_disk.py
         "e2e/test_recovered_lab.py",  # test_operate_managers.py
         "e2e/test_releases.py",  # unit/worker/orchestrator/images
@@ -126,7 +128,9 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
     "test-extended": [
         [
             Part(
-                "kernel", f"attack {_E2E} kernel kills -{_ROTATION} {without(_NIGHTLY_ESP)}", "kernel -tools"
+                "kernel",
+                f"attack {_E2E} kernel kills -{_ROTATION} -{_STOCK} {without(_NIGHTLY_ESP)}",
+                "kernel -tools",
             ),
             Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
             Part("datapath", f"attack hitless kernel kills {without(_NIGHTLY_E2E)}", "-kernel"),
@@ -141,6 +145,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
     "test-nightly": [
         [
             Part("nightly-esp", _NIGHTLY_ESP, "kernel"),
+            Part("qemu", _STOCK, "kernel", lab_kernel="qemu"),
             *_BENCH,
             Part("nightly-e2e", _NIGHTLY_E2E),
             # firewalld needs inet nftables, which user-mode-linux lacks.

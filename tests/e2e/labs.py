@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -12,6 +13,7 @@ from typing import Final
 from tests.e2e.cli import Result, run_cli, shorten_retire_grace
 from tests.waiting import eventually
 
+from swarmnet.cli.lab.demo.timeouts import outlast_timeouts
 from swarmnet.core.limits import BOOTSTRAP_PORT, HEARTBEAT_PERIOD_S
 from swarmnet.lab import Lab
 
@@ -103,6 +105,21 @@ class Swarm:
 
     def reaches(self, client: Mapping[str, str], server: Mapping[str, str]) -> bool:
         return self.in_task(client, ["ping", "-c", "1", "-W", "1", address(server)]).returncode == 0
+
+
+class PatientSwarm(Swarm):
+    """A swarm that repeats a command after a timeout of its daemons, as the demo does."""
+
+    def ask(self, command):
+        def attempt():
+            result = run_cli(
+                tuple(shlex.split(command)), run_dir=run_dir(self.lab, self.manager), context="default"
+            )
+            return result.status, result.out + result.err if result.status else result.out
+
+        status, output = outlast_timeouts(attempt)
+        assert status == 0, output
+        return output
 
 
 def address(task: Mapping[str, str]) -> str:

@@ -3,28 +3,14 @@
 from contextlib import contextmanager
 
 import pytest
-from tests.e2e.labs import Swarm, address, run_cli_on, sandbox_namespace
+from tests.e2e.labs import PatientSwarm, address, run_cli_on, sandbox_namespace
 from tests.waiting import eventually
 
 from swarmnet.cli.lab.demo.pinger import Pinger
-from swarmnet.cli.lab.demo.timeouts import outlast_timeouts
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 from swarmnet.lab import running
 
 pytestmark = pytest.mark.kernel
-
-
-class PatientSwarm(Swarm):
-    """A swarm that repeats a command after a timeout of its daemons, as the demo does."""
-
-    def ask(self, command):
-        def attempt():
-            result = run_cli_on(self.lab, self.manager, command)
-            return result.status, result.out + result.err if result.status else result.out
-
-        status, output = outlast_timeouts(attempt)
-        assert status == 0, output
-        return output
 
 
 @pytest.fixture(scope="module")

@@ -78,7 +78,7 @@ def play(plan: Plan, folder: Path, until: float = float("inf")) -> Outcome:
     episode = [sys.executable, "-m", "tests.explore.episode", str(folder), str(until)]
     began = time.monotonic()
     with (log := folder / "episode.txt").open("w") as out:
-        argv = ["timeout", str(_HUNG_S), *lab, "--", *episode]
+        argv = ["timeout", str(_HUNG_S * (10 if plan.setup.qemu else 1)), *lab, "--", *episode]
         subprocess.run(argv, cwd=_ROOT, stdin=subprocess.DEVNULL, stdout=out, stderr=out, check=False)
     seconds = Counter(seconds=round(time.monotonic() - began))
     if not (file := folder / "result.json").exists():

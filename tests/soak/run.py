@@ -28,7 +28,7 @@ from tests.explore.plan import Plan
 from tests.explore.run import prepare_lab, setup_for
 from tests.soak.experiment import FIGURES
 
-from swarmnet.cli.lab.kernel import has_esp
+from swarmnet.cli.lab.kernel import Kernel, has_esp
 from swarmnet.host.system import libc
 
 _ROOT: Final = Path(__file__).parents[2]
@@ -51,10 +51,10 @@ def begin(
     )
 
 
-def _setup_on(kernel: str) -> Setup:
+def _setup_on(kernel: Kernel) -> Setup:
     if kernel == "host":
         return Setup(esp=has_esp(), soak=True)
-    return replace(setup_for(managers=3, esp=True, emulated=kernel == "uml"), soak=True)
+    return replace(setup_for(managers=3, esp=True, wanted=kernel), soak=True)
 
 
 def main() -> None:
@@ -65,7 +65,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, nargs="+", default=[1])
     parser.add_argument("--managers", type=int, choices=range(1, 10), default=3)
     parser.add_argument("--workers", type=int, choices=range(3, 10), default=5)
-    parser.add_argument("--kernel", choices=("host", "auto", "uml"), default="host")
+    parser.add_argument("--kernel", choices=("host", "auto", "uml", "qemu"), default="host")
     parser.add_argument("--logs", type=Path, default=Path("out/soak"))
     arguments = parser.parse_args()
     logs = {seed: (arguments.logs / f"seed-{seed}").absolute() for seed in arguments.seed}

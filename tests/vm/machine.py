@@ -12,28 +12,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from swarmnet.cli.lab.qemu import EMULATION_OPTIONS, KVM, kvm_works
+
 TIMEOUT_S = 900
 """The limit of every wait. Under emulation on a busy host, installing the package takes minutes."""
-_KVM_BOOT_S = 15
 _QEMU = ("setpriv", "--pdeathsig", "KILL", "qemu-system-x86_64", "-nodefaults", "-display", "none")
-KVM = ("-accel", "kvm", "-cpu", "host")
 EMULATION = ("-accel", "tcg,tb-size=1024", "-cpu", "Westmere")  # the simplest model with AES-NI
 
 
 def choose_accelerator(image: Path) -> tuple[str, ...]:
-    """Return KVM if the image's kernel boots with it. The /dev/kvm of some nested hosts cannot run it."""
-    until_no_root = ["-no-reboot", "-kernel", image / "vmlinuz", "-append", "console=ttyS0 panic=-1"]
-    try:
-        probe = subprocess.run(
-            [*_QEMU, *KVM, "-serial", "stdio", *until_no_root],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=_KVM_BOOT_S,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        return EMULATION
-    return KVM if b"Unable to mount root" in probe.stdout else EMULATION
+    return KVM if kvm_works(image / "vmlinuz") else EMULATION
 
 
 @dataclass(frozen=True)
@@ -58,8 +46,8 @@ class Machine:
         self.disk = folder / f"{self.name}.img"
         subprocess.run(["cp", "--sparse=always", "--reflink=auto", image / "root.img", self.disk], check=True)
         kernel_options = "root=/dev/vda rw console=ttyS0 quiet fsck.mode=skip"
-        if accelerator == EMULATION:  # random addresses would make qemu translate each process's code again
-            kernel_options += " norandmaps mitigations=off init_on_alloc=0 tsc=reliable"
+        if accelerator == EMULATION:
+            kernel_options += f" {EMULATION_OPTIONS}"
             kernel_options += f" systemd.default_timeout_start_sec={TIMEOUT_S}"
         kernel_options += f" systemd.hostname={self.name} systemd.default_device_timeout_sec={TIMEOUT_S}"
         self._command = [

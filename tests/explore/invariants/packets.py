@@ -19,7 +19,7 @@ _REPLY_S: Final = 0.8
 _OPEN_REPLY_S: Final = 10.0
 _CONNECTIONS: Final = 120
 _EMULATED_PROBES: Final = 400
-"""The size of the sample in user-mode-linux, where all probes of a check would take a minute."""
+"""The size of the sample in user-mode-linux and qemu, where all probes of a check would take a minute."""
 
 
 def _patience_s(round_: Round) -> float:
@@ -42,7 +42,8 @@ def new_connections_follow_rules(evidence: Evidence) -> Iterator[str]:
 
 
 def _affordable(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Sequence[Route | Lookup]:
-    return evidence.sample(targets, _EMULATED_PROBES) if evidence.round.model.setup.emulated else targets
+    setup = evidence.round.model.setup
+    return evidence.sample(targets, _EMULATED_PROBES) if setup.emulated or setup.qemu else targets
 
 
 def _probe(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Iterator[str]:

@@ -7,6 +7,7 @@ python -m swarmnet.cli.lab.prepare INSTALLER
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -19,9 +20,14 @@ from swarmnet.host.system import distribution
 def prepare(installer: str) -> None:
     def install(needs: Sequence[str]) -> None:
         """Try to install the programs. `kernel.choose` names any that are still missing."""
-        packages = distribution.current().packages(*needs)
-        if packages and subprocess.call([installer, "--available", packages[0]]) == 0:
-            subprocess.call([installer, *packages])
+        here = distribution.current()
+        for packages in (here.repository_package(*needs).split(), here.packages(*needs)):
+            if (
+                packages
+                and os.geteuid() == 0
+                and not subprocess.call([installer, "--available", packages[0]])
+            ):
+                subprocess.call([installer, *packages])
 
     kernel.find_system_programs()
     wanted = kernel.requested()

@@ -38,13 +38,16 @@ class _Board:
 
 
 _BOARDS: Final = {
-    "x86_64": _Board("q35", "Westmere", "ttyS0"),
+    "x86_64": _Board("q35,sata=off,smbus=off", "Westmere", "ttyS0"),
     "aarch64": _Board("virt,gic-version=max", "cortex-a57", "ttyAMA0"),
 }
 KVM: Final = ("-accel", "kvm", "-cpu", "host")
 EMULATION_OPTIONS: Final = "norandmaps mitigations=off init_on_alloc=0 tsc=reliable"
 """Kernel options without KVM. Random addresses would make qemu translate each process's code again."""
-_KERNEL_OPTIONS: Final = "quiet panic=-1 selinux=0 apparmor=0 cryptomgr.notests nowatchdog no_timer_check"
+_KERNEL_OPTIONS: Final = (
+    "quiet panic=-1 selinux=0 apparmor=0 cryptomgr.notests nowatchdog no_timer_check i8042.nokbd i8042.noaux"
+)
+_LIBEXEC: Final = "/usr/libexec"
 _KVM_BOOT_S: Final = 15
 _MAX_CPUS: Final = 8
 _POLL_S: Final = 0.1
@@ -60,7 +63,7 @@ def _file_system() -> Literal["9p", "virtiofs"]:
 
 
 def _which(*names: str) -> str:
-    path = ":".join([*os.get_exec_path(), "/usr/libexec"])
+    path = ":".join([*os.get_exec_path(), _LIBEXEC])
     return next((found for name in names if (found := shutil.which(name, path=path))), "")
 
 
@@ -110,20 +113,26 @@ def kvm_works(image: Path, device: Path = Path("/dev/kvm")) -> bool:
 
 
 def _emulation() -> list[str]:
+    """Return qemu's options without KVM.
+
+    While the guest is busy, its clock advances by a nanosecond per instruction. All timeouts in it therefore
+    scale with the speed of the emulation and the load of the host. That mode can use only one CPU.
+    """
     here = distribution.current()
     cpu = _BOARDS[here.machine].cpu
     if (here.family, here.machine) == ("rhel", "x86_64"):
         cpu = "max,-erms,-la57"  # RHEL 10's programs need AVX2
-    return ["-accel", "tcg,tb-size=512", "-cpu", cpu]
+    return ["-accel", "tcg,tb-size=512", "-cpu", cpu, "-icount", "shift=0"]
 
 
 def run(argv: Sequence[str]) -> int:
     """Run `argv` under a new kernel and return its exit status, or 128 + the signal that killed it."""
     kernel = find_kernel()
     if kvm_works(kernel.image):
-        command = [*_machine(kernel.image, ""), *KVM]
+        cpus = min(len(os.sched_getaffinity(0)), _MAX_CPUS)
+        command = [*_machine(kernel.image, ""), *KVM, "-smp", str(cpus)]
     else:
-        command = [*_machine(kernel.image, EMULATION_OPTIONS), *_emulation()]
+        command = [*_machine(kernel.image, f"{EMULATION_OPTIONS} tsc_early_khz=1000000"), *_emulation()]
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(scratch.folder("swarmnet-qemu-"))
         console = stack.enter_context((folder / "console").open("a")).fileno()
@@ -131,7 +140,7 @@ def run(argv: Sequence[str]) -> int:
         drivers = kernel.module_files([*_DEVICES, *_DRIVERS[_file_system()]])
         (folder / "initrd").write_bytes(initramfs.build(drivers, _boot_script(folder)))
         command += ["-initrd", str(folder / "initrd"), "-device", "virtio-rng-pci"]
-        command += ["-smp", str(min(len(os.sched_getaffinity(0)), _MAX_CPUS)), "-device", "virtio-serial-pci"]
+        command += ["-device", "virtio-serial-pci"]
         ours, theirs = {}, {}
         for number, name in enumerate(guest_init.CHANNELS, 1):
             ours[name], theirs[name] = (stack.enter_context(each) for each in socket.socketpair())
