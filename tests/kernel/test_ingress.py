@@ -21,7 +21,7 @@ from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.worker.network import abilities
 from swarmnet.worker.network.firewall.xtables import XtablesNat
-from swarmnet.worker.network.nat.nftables_nat import NftablesNat
+from swarmnet.worker.network.nat.nftables_nat import NftablesNat, OldNftablesNat
 from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -73,12 +73,16 @@ def unfiltered(state: Desired) -> Desired:
     return replace(state, networks=tuple(replace(each, mesh=None) for each in state.networks))
 
 
-@pytest.fixture(params=["nftables", "iptables", pytest.param("uml", marks=pytest.mark.kernel)])
+@pytest.fixture(
+    params=["nftables", "nftables-1.0.2", "iptables", pytest.param("uml", marks=pytest.mark.kernel)]
+)
 def swarm(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Swarm:
     """Two workers whose ingress network has no filters yet."""
     if request.param == "iptables":
         monkeypatch.setattr(abilities, "BACK_ENDS", [XtablesNat])
-    made = Swarm(lab.host("w1"), lab.host("w2"), lab.bare("x"), request.param == "nftables")
+    elif request.param == "nftables-1.0.2":
+        monkeypatch.setattr(abilities, "BACK_ENDS", [OldNftablesNat])
+    made = Swarm(lab.host("w1"), lab.host("w2"), lab.bare("x"), request.param.startswith("nftables"))
     for host in (made.one, made.two):
         assert host.apply(unfiltered(wanted(made, host))).sandboxes == {}
     return made
