@@ -108,6 +108,8 @@ def _start_networkd(host: HostPrograms) -> None:
     """Start networkd, and wait until it has configured the host and removed another program's rule."""
     host.on_host("ip rule add pref 7 fwmark 7 lookup 777")
     host.run("/lib/systemd/systemd-networkd >/tmp/log 2>&1 & echo $! >/tmp/pid")
+    # With udev, networkd configures links after it has read the rules. Without, it has to be asked again.
+    eventually(lambda: host.run("networkctl reconfigure eth0") == "", ignoring=(AssertionError,))
     eventually(lambda: "777" not in host.on_host("ip rule"), "networkd removes foreign rules")
     eventually(lambda: "=configured" in host.run("cat /run/systemd/netif/links/*"), "eth0 is configured")
 
@@ -118,10 +120,12 @@ def test_networkd_restart_changes_nothing_of_the_worker(swarm: Swarm, encrypted:
     own, client = lab.host("w1").address, lab.host("client").address
     underlay = (
         f"[Match]\nName=eth0\n[Network]\nAddress={own}/24\nAddress={_SECOND_ADDRESS}/32\n"
-        "KeepConfiguration=static\nIPv6AcceptRA=no\n"
+        "IPv6AcceptRA=no\n"
         f"[Route]\nGateway={client}\nTable=100\n"
         f"[RoutingPolicyRule]\nFrom={_SECOND_ADDRESS}\nTable=100\nPriority=100\n"
     )
+    host.on_host("ip -4 address flush dev eth0")  # as at boot
+    host.run("dbus-daemon --system --fork")
     host.install("network", "systemd/network")
     host.run(f"echo '{underlay}' >/etc/systemd/network/10-underlay.network")
     host.run("echo '[Match]\nType=ether bridge' >/etc/systemd/network/99-all.network")
