@@ -134,6 +134,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             ),
             Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
             Part("datapath", f"attack hitless kernel kills {without(_NIGHTLY_E2E)}", "-kernel"),
+            Part("qemu", _STOCK, "kernel", lab_kernel="qemu"),
             Part("programs", f"engine kv tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("extended", f"unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
             Part("fuzz", f"bench chaos fuzz soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}", labs=0, niceness=4),
@@ -145,7 +146,6 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
     "test-nightly": [
         [
             Part("nightly-esp", _NIGHTLY_ESP, "kernel"),
-            Part("qemu", _STOCK, "kernel", lab_kernel="qemu"),
             *_BENCH,
             Part("nightly-e2e", _NIGHTLY_E2E),
             # firewalld needs inet nftables, which user-mode-linux lacks.

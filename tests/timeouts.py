@@ -5,6 +5,6 @@ from typing import Final
 from swarmnet.cli.lab.outside import has_own_kernel
 
 TIMEOUT_S: Final = 300.0 if has_own_kernel() else 60.0
-"""The limit of a wait for an event. On a busy machine, a lab's own kernel takes seconds to start a process."""
+"""The limit of a wait for an event. On a busy machine, a guest kernel takes seconds to start a process."""
 NEVER_S: Final = 10 * TIMEOUT_S
 """A value for a timeout of the product that a test does not mean to reach."""

@@ -24,11 +24,13 @@ def test_files_ports_output_and_status_are_shared(tmp_path):
     server = shlex.join([sys.executable, "-c", SERVER])
     script = f"cat in >&2; {server}; cat in >out; head -c 1000000 /dev/zero; exit 9"
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with subprocess.Popen([SWARMNET, *IN_QEMU, script], cwd=tmp_path, **pipes) as guest:
-        with socket.create_connection(("127.0.0.1", int(guest.stdout.readline()))) as connection:
-            (tmp_path / "in").write_text("changed")
-            connection.sendall(b"hello\n")
-            out, err = guest.communicate()
+    with (
+        subprocess.Popen([SWARMNET, *IN_QEMU, script], cwd=tmp_path, **pipes) as guest,
+        socket.create_connection(("127.0.0.1", int(guest.stdout.readline()))) as connection,
+    ):
+        (tmp_path / "in").write_text("changed")
+        connection.sendall(b"hello\n")
+        out, err = guest.communicate()
     assert (guest.returncode, out) == (9, b"hello\n" + bytes(1000000))
     assert err.endswith(b"old\n")
     assert (tmp_path / "out").read_text() == "changed"
