@@ -162,7 +162,7 @@ def test_program_in_no_repository_gets_one_sentence(rocky: Path, capfd: pytest.C
 @pytest.mark.parametrize(("kernel", "status", "exported"), [("qemu", 0, "qemu\n"), ("xen", 2, "")])
 def test_make_exports_only_a_known_kernel(kernel: str, status: int, exported: str) -> None:
     made = subprocess.run(
-        ["make", "-s", "--eval=show: ; @echo $$SWARMNET_LAB_KERNEL", "show", f"KERNEL={kernel}"],
+        ["make", "-s", "--eval=show: ; @echo $${SWARMNET_LAB_KERNEL-}", "show", f"KERNEL={kernel}"],
         cwd=ROOT, env=os.environ | {"MAKEFLAGS": ""}, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert (made.returncode, made.stdout) == (status, exported)
