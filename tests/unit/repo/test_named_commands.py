@@ -38,6 +38,7 @@ NEEDS_NO_QUOTES: Final = {
     "cli/doctor/programs.py": {"' '.join(dict.fromkeys((_ALL.get(name, name) for name in names)))"},
     "cli/doctor/host_checks.py": {"kind", "modules"},
     "core/network/firewall/egress.py": {"e"},  # in an nft rule, not a command
+    "host/system/kernel_setup.py": {"argument", "modules", "package", "system.manager"},
     "host/node/enrol.py": {"wanted"},
     "manager/control/lookup.py": {"command"},
     # Validated names
