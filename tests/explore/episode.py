@@ -29,7 +29,7 @@ from tests.explore.driver.wire import Wire
 from tests.explore.invariants import bystanders, egress, files, kernel, orchestration, packets, reports, slots
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.history import Round, Step
-from tests.explore.model.state import DOCKER_CONTAINERS, UNABLE_HOST, Fault, Kind, Model
+from tests.explore.model.state import DOCKER_CONTAINERS, UNABLE_HOST, Model
 
 from swarmnet.lab import Lab
 
