@@ -15,7 +15,7 @@ ATTACKER: Final = "attacker"
 OUTSIDER: Final = "outsider"
 """Name of the lab host that runs a worker without a valid join token."""
 _DROPS: Final = (
-    r"meta ipsec missing counter packets (\d+)",
+    r"meta ipsec missing .*counter packets (\d+)",
     r"^\s*(\d+) +\d+ DROP .*udp.*policy match dir in",
     r"^XfrmInTmplMismatch\s+(\d+)",
 )
@@ -88,7 +88,11 @@ def inject_plaintext(stage: Stage, facts: Facts) -> None:
 def _dropped(stage: Stage, host: str) -> int:
     """Return the number of inbound plaintext packets dropped by the host's firewall and XFRM policy."""
     counters = "nft list table inet swarmnet; iptables-legacy -w -nvxL INPUT; cat /proc/net/xfrm_stat"
-    text = stage.lab.run(host, ["sh", "-c", counters]).stdout
+    return count_drops(stage.lab.run(host, ["sh", "-c", counters]).stdout)
+
+
+def count_drops(text: str) -> int:
+    """Return the sum of the inbound guards' counters in a listing of the firewall and XFRM's statistics."""
     return sum(int(count) for pattern in _DROPS for count in re.findall(pattern, text, re.MULTILINE))
 
 
