@@ -27,6 +27,7 @@ from tests.kernel.hosts import (
 )
 from tests.timeouts import TIMEOUT_S
 
+from swarmnet.cli.lab.demo.attacks import count_drops
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
@@ -248,6 +249,8 @@ def test_each_rule_of_the_nftables_guard_drops_its_packets(lab: Lab) -> None:
         far.sendto(forged, (one.address, PORT))
         far.sendto(b"the control", (one.address, PORT))
         assert near.recv(100) == b"the control"
+        listing = one.here(lambda: subprocess.check_output(["nft", "list", "ruleset"], text=True))
+        assert count_drops(listing) == 1, "the demo waits for this counter"
         with pytest.raises(PermissionError):
             near.sendto(forged, (two.address, PORT))
 
