@@ -40,5 +40,6 @@ in_root() {
 		pivot_root . . # not chroot, which lab hosts would lose when they enter this namespace
 		umount -l .
 		cd /
-		exec "$@"' in_root "$root" "$@"
+		"$@" # not as PID 1, where an interrupted make cannot end itself, and spins
+		exit' in_root "$root" "$@"
 }
