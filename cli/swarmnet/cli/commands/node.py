@@ -37,6 +37,7 @@ from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.client.tries import TIMEOUT_S, requested_wait_s
+from swarmnet.core.abilities import Ability, explain
 from swarmnet.core.errors import NotAManager, NotSupportedHere
 from swarmnet.core.identity.hosts import NamedNode
 from swarmnet.core.limits import APPLIED_WAIT_S
@@ -527,6 +528,11 @@ def _summary(found: NamedNode) -> list[tuple[str, object]]:
         ("Data path address", node.data_path_address),
         ("ESP", esp),
         ("Kernel", capabilities.kernel),
+        *(
+            ("Lacks", f"{each.name}: {explain(each)}")
+            for each in capabilities.abilities
+            if not each.available and each.name != Ability.ESP.key
+        ),
         *(
             line
             for advice in (_advice(each, node) for each in capabilities.conditions)

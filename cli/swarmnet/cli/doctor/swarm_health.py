@@ -308,7 +308,7 @@ def _services(swarm: Swarm) -> Finding:
     desired = sum(each.desired for each in swarm.services)
     count = f"{running} of {desired} tasks of {pluralize(len(swarm.services), 'service')} are running"
     names = ", ".join(f"{each.service.spec.name} {each.running}/{each.desired}" for each in short)
-    fix = f"Run `swarmnet service ps {short[0].service.spec.name}` to see why." if short else ""
+    fix = f"Run `swarmnet service ps --no-trunc {short[0].service.spec.name}` to see why." if short else ""
     return make_finding("services", count, f"{count}: {names}" if short else "", fix)
 
 
@@ -336,7 +336,7 @@ def _waiting_fix(node: types.Node, service: str) -> str:
         )
     if node.availability == types.AVAILABILITY_DRAIN:
         return f"To end its drain, run `swarmnet node update --availability active {node.meta.id}`."
-    return f"Run `swarmnet service ps {shlex.quote(service)}` to see why."
+    return f"Run `swarmnet service ps --no-trunc {shlex.quote(service)}` to see why."
 
 
 def _left_behind(swarm: Swarm) -> Iterator[Finding]:

@@ -91,10 +91,14 @@ def choose(kernel: Kernel, report: Callable[[str], None] = lambda _: None) -> Ch
             f"{reason}, and labs use qemu only on amd64 and arm64", hint="Run as root on a kernel with ESP."
         )
     if lacking := uml.missing() if chosen == "uml" else qemu.missing():
-        install = programs.install_command(lacking)
+        hint = programs.install_command(lacking)
+        if kernel == "auto":
+            hint = f"Run `{hint}`. Root can also use --kernel host, where encryption needs ESP."
+        elif uml.UML in lacking:
+            hint += " (only Debian on amd64 has user-mode-linux; elsewhere use --kernel qemu)"
         raise NotSupportedHere(
             f"{reason}, and {_NAMES[chosen]} needs programs that are not installed: {', '.join(lacking)}",
-            hint=f"Run `{install}`, or run as root on a kernel with ESP." if kernel == "auto" else install,
+            hint=hint,
         )
     if kernel == "uml" and (obstacle := uml.obstacle()):
         raise NotSupportedHere(obstacle, hint="Use --kernel qemu.")

@@ -31,7 +31,7 @@ def check_unused(
         raise InUse(
             f"{what} {obj.name} is in use by service {', '.join(sorted(users))}",
             hint=f"{'Remove' if command == 'rm' else 'Detach it from'} the service first: "
-            f"`swarmnet service {command} {min(users)}`.",
+            f"`swarmnet service {command} {' '.join(sorted(users)) if command == 'rm' else min(users)}`.",
         )
     for service in services:
         if any(obj.meta.id in ids(spec) for spec in specs_held(service)):

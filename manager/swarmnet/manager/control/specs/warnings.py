@@ -115,6 +115,6 @@ def _warning(network: types.Network, service: str) -> str:
     )
     return (
         f"network {network.name} is encrypted and no node's kernel supports ESP: the tasks will stay pending "
-        f"(`swarmnet service ps {service}` shows what each node lacks)"
+        f"(`swarmnet service ps --no-trunc {service}` shows what each node lacks)"
         f"{plain if network.ingress else ''}"
     )

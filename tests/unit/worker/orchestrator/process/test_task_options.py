@@ -97,11 +97,13 @@ def test_swap(tmp_path: Path, version: int, swap: int, settings: dict[str, str])
         (tmp_path / "cgroup.controllers").touch()
     else:
         (tmp_path / "memory").mkdir()
+        (tmp_path / "memory/tasks").touch()
     (group,) = cgroups.limit("t", types.Resources(memory_bytes=100, swap_bytes=swap), tmp_path)
     assert {name: (group / name).read_text() for name in settings} == settings
 
 
 def test_limit_that_kernel_lacks_is_refused(tmp_path: Path) -> None:
     (tmp_path / "memory/swarmnet/t/memory.swappiness").mkdir(parents=True)
+    (tmp_path / "memory/tasks").touch()
     with pytest.raises(NotSupportedHere, match="this node cannot set"):
         cgroups.limit("t", types.Resources(swappiness=0), tmp_path)

@@ -130,6 +130,7 @@ def host_with(root: Path, first: str, second: str, at: str = "unified") -> Path:
     """Build a fake cgroup tree with the given v1 and v2 controllers."""
     for group in first.split():
         (root / group).mkdir()
+        (root / group / "tasks").touch()
     (root / at).mkdir(exist_ok=True)
     (root / at / "cgroup.controllers").write_text(second)
     return root
@@ -163,6 +164,7 @@ def test_missing_controller_is_reported(tmp_path: Path) -> None:
 
 
 def test_a_host_without_control_groups_has_no_controller(tmp_path: Path) -> None:
+    (tmp_path / "pids").mkdir()  # an empty mount point would take any limit as an ordinary file
     with pytest.raises(NotSupportedHere, match=f"cannot limit pids: {tmp_path} has no such controller"):
         cgroups.limit("t", types.Resources(pids=7), tmp_path)
 
@@ -175,7 +177,7 @@ def test_default_pids_limit_is_a_quarter_of_the_hosts(tmp_path: Path) -> None:
         for _ in range(2):
             assert cgroups.limit_pids_by_default("t", types.Resources(), tmp_path, tmp_path) == []
     assert [each["event"] for each in logs] == ["cannot limit the number of processes per task"]
-    (tmp_path / "pids").mkdir()
+    host_with(tmp_path, "pids", "")
     (group,) = cgroups.limit_pids_by_default("t", types.Resources(), tmp_path, tmp_path)
     assert (group / "pids.max").read_text() == "5000"
     assert cgroups.limit_pids_by_default("t", types.Resources(pids=7), tmp_path, tmp_path) == []

@@ -34,8 +34,8 @@ _MODULES: Final = {
 _ALL_MODULES: Final = "xfrm_user esp4 gcm seqiv"
 _BLOCKED_HINT: Final = (
     "Such a block usually guards against a kernel flaw like CVE-2026-43284, so update the kernel before you "
-    "lift it. Unencrypted networks work meanwhile. To publish ports without encryption, replace the ingress "
-    "network with `swarmnet network create --ingress --opt encrypted=false ingress`."
+    "lift it. Unencrypted networks work meanwhile. To publish ports without encryption, remove any ingress "
+    "network and its services, and run `swarmnet network create --ingress --opt encrypted=false ingress`."
 )
 _BATCH_SIZE: Final = 64
 Owned = TypeVar("Owned", Policy, Sa)

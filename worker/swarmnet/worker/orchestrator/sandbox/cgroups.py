@@ -184,7 +184,7 @@ def _make(root: Path, controller: str, task_id: str, under: str = _PARENT) -> tu
     """Create the task's cgroup for a controller. Return the cgroup version and the path."""
     v2 = _v2_root(root)
     try:
-        if v2 != root and (root / controller).is_dir():
+        if v2 != root and (root / controller / "tasks").exists():  # not just an empty mount point
             version, parent = 1, root / controller
         elif v2 == root or controller in _controllers(v2):
             version, parent = 2, v2
