@@ -38,7 +38,11 @@ def port(testbed: Testbed, net: Net) -> str:
 
 _FLUSHES: Final = {
     **{
-        f"iptables {table}": (f"iptables-legacy -w -t {table} -F", f"ip6tables-legacy -w -t {table} -F")
+        f"iptables {table}": tuple(
+            # User-mode-linux has only the legacy tables.
+            f"{program}-legacy -w -t {table} -F; {program}-nft -w -t {table} -F || true"
+            for program in ("iptables", "ip6tables")
+        )
         for table in ("filter", "mangle", "raw", "nat")
     },
     "all of nftables": ("nft flush ruleset",),
@@ -47,6 +51,11 @@ _FLUSHES: Final = {
     "all of XFRM": ("ip xfrm policy flush", "ip xfrm state flush"),
 }
 _EVERYTHING: Final = tuple(dict.fromkeys(chain.from_iterable(_FLUSHES.values())))
+_FILTERS: Final = (
+    *_FLUSHES["iptables filter"],
+    'nft list tables inet | while read -r table; do nft "delete $table"; done',
+)
+"""Flushes the filter rules of both back ends, and keeps iptables' masquerading."""
 _DOCKER_FLUSHES: Final = {
     "iptables filter": "delivered (read)",
     "iptables mangle": "leaked (read)",
@@ -70,7 +79,7 @@ def _unguarded(testbed: Testbed) -> None:
 
 
 def _without_gate(testbed: Testbed) -> None:
-    flush(testbed, *_FLUSHES["iptables filter"])
+    flush(testbed, *_FILTERS)
     testbed.w2.here(partial(subprocess.run, ["tc", "qdisc", "del", "dev", EGRESS, "clsact"], check=True))
 
 
@@ -180,7 +189,7 @@ EGRESS_ROWS: Final = (
         "control: task's egress, the same, the firewall flushed",
         attacks.to_host_only_services,
         Expected.ALL_IN,
-        sabotage=lambda testbed: flush(testbed, *_FLUSHES["iptables filter"]),
+        sabotage=lambda testbed: flush(testbed, *_FILTERS),
         renew=True,
     ),
     Row("task's egress, plaintext VXLAN to workers", partial(attacks.through_egress, nets=(A, B, P))),
@@ -188,7 +197,7 @@ EGRESS_ROWS: Final = (
         "task's egress, the firewall flushed, plain network",
         partial(attacks.through_egress, nets=(P,)),
         network="plain",
-        sabotage=lambda testbed: flush(testbed, *_FLUSHES["iptables filter"]),
+        sabotage=lambda testbed: flush(testbed, *_FILTERS),
         renew=True,
     ),
     Row(
@@ -342,7 +351,7 @@ PORT_SOURCES: Final = (
     Row(
         "published port: unlisted client, filters flushed",
         port_sources.from_host,
-        sabotage=lambda testbed: flush(testbed, *_FLUSHES["iptables filter"]),
+        sabotage=lambda testbed: flush(testbed, *_FILTERS),
         renew=True,
     ),
     Row("published port: open flow of a removed client", port_sources.from_removed_host),
