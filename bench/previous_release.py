@@ -42,4 +42,8 @@ def install_release(release: str, *, compiled: bool = False) -> Path:
         subprocess.run(
             [uv, *_SYNC.split(), "--dev" if compiled else "--no-dev"], cwd=folder, env=variables, check=True
         )
+        # Otherwise each daemon of a lab compiles the sources, which takes minutes in qemu.
+        subprocess.run(
+            [command.with_name("python"), "-m", "compileall", "-q", *folder.glob("*/swarmnet")], check=True
+        )
     return command

@@ -5,14 +5,17 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 
+import grpc
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import NoOpTracer
+from tests.kv.certificates import write_certificates
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, NotFound
@@ -46,6 +49,27 @@ def test_daemon_without_tracing_does_not_import_opentelemetry() -> None:
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert "swarmnet.host.daemon.tracing" in ran.stdout.split()
     assert "opentelemetry" not in ran.stdout
+
+
+@pytest.mark.slow
+def test_collector_may_have_a_certificate_from_a_ca_of_the_host(tmp_path) -> None:
+    write_certificates(tmp_path, "127.0.0.1")
+    exports = []
+    export = grpc.unary_unary_rpc_method_handler(lambda request, _: exports.append(request) or b"")
+    service = "opentelemetry.proto.collector.trace.v1.TraceService"
+    handler = grpc.method_handlers_generic_handler(service, {"Export": export})
+    collector = grpc.server(ThreadPoolExecutor(1), [handler])
+    pair = tuple((tmp_path / name).read_bytes() for name in ("key.pem", "certificate.pem"))
+    port = collector.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
+    collector.start()
+    code = """import os; from swarmnet.host.daemon.tracing import Tracing
+tracing = Tracing(); tracing.start("manager", os.environ); tracing.tracer.start_span("sample").end()"""
+    env = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"https://127.0.0.1:{port}", "SSL_CERT_FILE": tmp_path / "root.pem"}
+    try:
+        subprocess.run([sys.executable, "-c", code], env=env, check=True)
+    finally:
+        collector.stop(None).wait()
+    assert b"sample" in b"".join(exports)
 
 
 def test_missing_extra_gives_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:

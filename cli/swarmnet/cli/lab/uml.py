@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import resource
 import shutil
 import socket
 import subprocess
+import sys
 from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
 from threading import Thread
@@ -30,7 +30,6 @@ _POLL_INTERVAL_S: Final = 0.5
 _SWITCH_OFF_S: Final = 5.0
 _NICENESS: Final = -20
 _RELEASES: Final = Path("/usr/lib/uml/modules")
-_PTRACE_SCOPE: Final = Path("/proc/sys/kernel/yama/ptrace_scope")
 MODULES: Final = (
     "xfrm_user", "esp4", "gcm", "seqiv", "vxlan", "bridge", "veth", "dummy", "nf_tables",
     "ip_tables", "iptable_filter", "iptable_nat", "xt_policy", "xt_tcpudp", "xt_nat", "xt_statistic",
@@ -48,9 +47,13 @@ def obstacle() -> str:
     releases = list(_RELEASES.glob("*")) or [_RELEASES]
     if lacking := min((stock_kernel.missing_modules(each, MODULES) for each in releases), key=len):
         return f"this user-mode-linux lacks the modules {', '.join(lacking)}"
-    if _PTRACE_SCOPE.exists() and int(_PTRACE_SCOPE.read_text()) > (1 if os.geteuid() else 2):
-        return "user-mode-linux needs ptrace(2), which kernel.yama.ptrace_scope forbids"
-    return ""
+    return "" if _may_trace() else "user-mode-linux needs ptrace(2), which this process may not use"
+
+
+def _may_trace() -> bool:
+    """Report whether PTRACE_TRACEME works. Yama, seccomp or a debugger can forbid it."""
+    probe = "import ctypes, os; os._exit(ctypes.CDLL(None).ptrace(0, 0, None, None) != 0)"
+    return subprocess.call([sys.executable, "-I", "-S", "-c", probe]) == 0
 
 
 def run(argv: Sequence[str]) -> int:
@@ -101,11 +104,6 @@ def memory_directory(candidates: Sequence[Path]) -> Path:
 
 
 def _failure(status: int, console: str) -> Exception:
-    if re.search("ptrace.*(not permitted|not implemented|denied)", console):
-        return NotSupportedHere(
-            "user-mode-linux cannot start, because this process may not use ptrace(2)",
-            hint="Use --kernel qemu (make: KERNEL=qemu), or give a container the capability SYS_PTRACE.",
-        )
     return Internal(
         f"user-mode-linux exited with status {status} before the command finished: {console}",
         hint="Check that the machine has free memory, and that linux.uml is from Debian 12 or 13.",

@@ -7,6 +7,8 @@ W3C Trace Context.
 
 from __future__ import annotations
 
+import os
+import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -49,6 +51,9 @@ class Tracing:
                 f"tracing is enabled by {_VARIABLES[0]}, but {error.name} is not installed",
                 hint="Run `pip install 'swarmnet[otel]'`, or unset the variable.",
             ) from None
+        bundle = ssl.get_default_verify_paths().cafile
+        if bundle and "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH" not in environment:
+            os.environ.setdefault("OTEL_EXPORTER_OTLP_CERTIFICATE", bundle)  # gRPC ignores the host's CAs
         release = version("swarmnet")
         resource = Resource.create({"service.name": daemon, "service.version": release})
         provider = TracerProvider(resource=resource)

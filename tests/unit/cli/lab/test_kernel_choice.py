@@ -1,6 +1,8 @@
 """Which kernel a lab gets, with scripts in place of the installed programs."""
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -37,7 +39,7 @@ def install(tmp_path, monkeypatch):
     monkeypatch.setattr(kernel, "missing_privilege", lambda: "")
     monkeypatch.setattr(qemu, "_LIBEXEC", str(tmp_path))
     monkeypatch.setattr(uml, "_RELEASES", tmp_path / "uml")
-    monkeypatch.setattr(uml, "_PTRACE_SCOPE", tmp_path / "ptrace_scope")
+    monkeypatch.setattr(uml, "_may_trace", lambda: True)
     list_modules(tmp_path / "uml/6.1", uml.MODULES)
     for name in (*programs.PACKAGES, "busybox", "cc", "iptables", "modprobe", "nft", "tar", "zstd"):
         install(name, "exit 1")
@@ -60,6 +62,21 @@ def test_user_mode_linux_without_netfilter_is_not_used(install, tmp_path):
     assert kernel.choose("auto") == "qemu"
     with pytest.raises(NotSupportedHere, match="lacks the modules iptable_nat"):
         kernel.choose("uml")
+
+
+@pytest.mark.slow
+def test_user_mode_linux_is_not_used_where_seccomp_forbids_ptrace(tmp_path):
+    code = f"""
+import ctypes, pathlib
+from swarmnet.cli.lab import uml
+uml._RELEASES = pathlib.Path({str(tmp_path / "uml")!r})
+seccomp, ALLOW, EPERM = ctypes.CDLL("libseccomp.so.2"), 0x7FFF0000, 0x50001
+seccomp.seccomp_init.restype = ctypes.c_void_p
+rules = ctypes.c_void_p(seccomp.seccomp_init(ALLOW))
+seccomp.seccomp_rule_add(rules, EPERM, seccomp.seccomp_syscall_resolve_name(b"ptrace"), 0)
+seccomp.seccomp_load(rules)
+print(uml.obstacle())"""
+    assert "ptrace" in subprocess.check_output([sys.executable, "-c", code], text=True)
 
 
 def test_variable_replaces_only_auto(install, monkeypatch):

@@ -48,12 +48,6 @@ def test_kernel_exit_status_is_reported(kernel):
         uml.run(["true"])
 
 
-def test_forbidden_ptrace_is_named(kernel):
-    kernel("echo 'ptrace: Operation not permitted' >&2; exit 1")
-    with pytest.raises(NotSupportedHere, match="may not use ptrace"):
-        uml.run(["true"])
-
-
 @pytest.mark.root
 def test_guest_processes_end_when_the_launcher_is_killed(kernel):
     kernel("sleep 60 & echo up; wait")
