@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -24,6 +24,17 @@ from swarmnet.worker.orchestrator.process.taskdir import Launch, TaskDirectory
 pytestmark = pytest.mark.root
 
 __all__ = ["bench", "mini", "namespace"]
+
+
+@contextmanager
+def socket_directory() -> Iterator[str]:
+    """Create a directory that tasks see, and that holds sockets even where the host's files come by 9p."""
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        subprocess.run(["mount", "-t", "tmpfs", "sockets", folder], check=True)
+        try:
+            yield folder
+        finally:
+            subprocess.run(["umount", "--lazy", folder], check=True)
 
 
 @pytest.fixture
@@ -114,9 +125,11 @@ async def test_bind_source_swapped_for_a_link_during_start_is_refused(
 
 @pytest.mark.parametrize(("name", "reached"), [("docker-read-only.sock", True), ("manager.sock", False)])
 async def test_only_the_docker_api_socket_can_be_mounted(
-    bench: Bench, usual: Path, name: str, reached: bool
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, name: str, reached: bool
 ) -> None:
-    with socket.socket(socket.AF_UNIX) as served:
+    with socket_directory() as folder, socket.socket(socket.AF_UNIX) as served:
+        usual = Path(folder)
+        monkeypatch.setattr(private, "_DEFAULT_DIRECTORIES", (usual,))
         served.bind(str(usual / name))
         target = "/var/run/docker.sock"
         mount = types.Mount(type=types.MOUNT_TYPE_BIND, source=str(usual / name), target=target)
@@ -213,7 +226,7 @@ def test_client_connections_do_not_count_as_new_daemons(tmp_path: Path) -> None:
 def test_unusual_socket_names_cause_no_error() -> None:
     """Any host user can choose a socket's name."""
     with (
-        tempfile.TemporaryDirectory(dir="/var/tmp") as here,
+        socket_directory() as here,
         closing(socket.socket(socket.AF_UNIX)) as abstract,
         closing(socket.socket(socket.AF_UNIX)) as of_lines,
         closing(socket.socket(socket.AF_UNIX)) as lost,
@@ -232,7 +245,7 @@ def test_unusual_socket_names_cause_no_error() -> None:
 @pytest.mark.parametrize("name", [b"/caf\xe9", b"/\r"])
 async def test_host_socket_with_unusual_name_is_masked(bench: Bench, name: bytes) -> None:
     with (
-        tempfile.TemporaryDirectory(dir="/var/tmp") as here,
+        socket_directory() as here,
         closing(socket.socket(socket.AF_UNIX)) as service,
     ):
         service.bind(path := os.fsencode(here) + name)
@@ -261,7 +274,7 @@ async def test_file_that_replaced_a_socket_is_not_masked(bench: Bench, replaced:
 
 def test_socket_path_through_an_exiting_process_causes_no_error() -> None:
     with (
-        tempfile.TemporaryDirectory(dir="/var/tmp") as here,
+        socket_directory() as here,
         closing(socket.socket(socket.AF_UNIX)) as bound,
         subprocess.Popen(["sleep", "infinity"], cwd=here) as process,
     ):
