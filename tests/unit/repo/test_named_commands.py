@@ -54,7 +54,7 @@ NEEDS_NO_QUOTES: Final = {
     "manager/control/node_queries/service_path.py": {"name"},
     "manager/control/secrets.py": {"request.name"},
     "manager/control/services.py": {"taken"},
-    "manager/control/specs/references.py": {"command", "min(users)", "name"},
+    "manager/control/specs/references.py": {"command", "name"},
     "manager/control/specs/warnings.py": {"service"},
     "manager/orchestrator/rollbacks.py": {"name"},
     # Text that is already shell syntax

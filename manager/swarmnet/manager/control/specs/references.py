@@ -5,6 +5,7 @@ A service uses the objects in its spec and, until an update finishes, those in i
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable
 from typing import Literal
 
@@ -31,7 +32,7 @@ def check_unused(
         raise InUse(
             f"{what} {obj.name} is in use by service {', '.join(sorted(users))}",
             hint=f"{'Remove' if command == 'rm' else 'Detach it from'} the service first: "
-            f"`swarmnet service {command} {' '.join(sorted(users)) if command == 'rm' else min(users)}`.",
+            f"`swarmnet service {command} {shlex.join(sorted(users) if command == 'rm' else [min(users)])}`.",
         )
     for service in services:
         if any(obj.meta.id in ids(spec) for spec in specs_held(service)):
