@@ -39,11 +39,11 @@ from swarmnet.worker.agent import Agent
 from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 from swarmnet.worker.network import reconciler
 from swarmnet.worker.network.datapath.datapath import Datapath
-from swarmnet.worker.network.datapath.report import Report
 from swarmnet.worker.network.ipsec import ipsec
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, NetlinkError
 from swarmnet.worker.network.reconciler import NetworkReconciler
+from swarmnet.worker.network.report import Report
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler

@@ -33,11 +33,11 @@ from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.datapath.datapath import Capability, Datapath
-from swarmnet.worker.network.datapath.report import Report
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Netlink, family_of
 from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.network.report import Report
 
 T = TypeVar("T")
 THREAD_TIMEOUT_S = 120.0

@@ -47,8 +47,8 @@ from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.datapath import writer
 from swarmnet.worker.network.datapath.datapath import Capability
-from swarmnet.worker.network.datapath.report import NetworkReport
 from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.report import NetworkReport
 
 pytestmark = pytest.mark.kernel
 Pair = tuple[Host, Host]

@@ -34,11 +34,11 @@ from tests.unit.datapath_cases import remote
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
-from swarmnet.worker.network.datapath.report import NetworkReport
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import family_of
+from swarmnet.worker.network.report import NetworkReport
 
 Change = Callable[[Desired], Desired]
 Sockets = tuple[socket.socket, socket.socket]

@@ -25,8 +25,8 @@ from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.keys.epochs import Epoch
-from swarmnet.worker.network.datapath.report import NetworkReport
 from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.report import NetworkReport
 
 pytestmark = pytest.mark.kernel
 LIMIT_PACKETS = 50

@@ -16,9 +16,9 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import DesiredSandbox, ForeignNamespace, LocalEndpoint
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.worker.network.datapath.report import Report
 from swarmnet.worker.network.firewall import libnftables, xtables
 from swarmnet.worker.network.overlay.foreign import create_spare
+from swarmnet.worker.network.report import Report
 
 SUBNETS: Final = {"front": ("10.0.1.0/24",), "back": ("10.0.2.0/24", "fd00:2::/64")}
 

@@ -29,9 +29,9 @@ from tests.kernel.policies import Task, make_policy, state_of
 from tests.kernel.traffic import MARKER, Traffic
 
 from swarmnet.core.network.datapath.desired import Desired, ForeignNamespace, PlainTunnel
-from swarmnet.worker.network.datapath.report import NetworkReport
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
+from swarmnet.worker.network.report import NetworkReport
 
 PLAIN = {"encrypted": False, "port": PLAIN_PORT, "agreed": ((0, 0),)}
 ENCRYPTED = {**PLAIN, "encrypted": True, "port": PORT}

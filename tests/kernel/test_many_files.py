@@ -103,7 +103,7 @@ def test_signal_reaches_the_event_loop_when_the_main_thread_cannot_take_it() -> 
 _PINNED_SCRIPT: Final = """
 import os, socket, threading
 from swarmnet.host.system.libc import CLONE_NEWNET, unshare
-from swarmnet.worker.network.firewall import tables
+from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 
 closed = threading.Event()
@@ -115,7 +115,7 @@ class Noting(Netlink):
 
 def work():
     unshare(CLONE_NEWNET)
-    tables.close_later(Noting(NETLINK_NETFILTER))
+    close_later(Noting(NETLINK_NETFILTER))
 
 threading.Thread(target=work).start()
 closed.wait()

@@ -29,9 +29,9 @@ from swarmnet.worker import agent as agent_module
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.network import reconciler as network_module
 from swarmnet.worker.network import remote_endpoints
-from swarmnet.worker.network.datapath.report import NetworkReport, Report
 from swarmnet.worker.network.keys.scopes import key_report
 from swarmnet.worker.network.reconciler import NetworkReconciler
+from swarmnet.worker.network.report import NetworkReport, Report
 from swarmnet.worker.orchestrator import reconciler as tasks_module
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler

@@ -12,8 +12,8 @@ from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths.path import TICK_S
 from swarmnet.core.network.paths.probe import headers
 from swarmnet.worker.assignment import split_assignment
-from swarmnet.worker.network.datapath.report import NetworkReport, Report
 from swarmnet.worker.network.paths.prober import Prober
+from swarmnet.worker.network.report import NetworkReport, Report
 
 VXLAN = "UDP port 4789"
 NETWORK = DesiredNetwork("net", 1, 4097, 4789, False, (), (Peer("w2", 2, "192.0.2.2"),), Mock())

@@ -45,7 +45,7 @@ def desired(network_id: str, task_id: str, *others: tuple[str, str]) -> Desired:
 
 @pytest.fixture(autouse=True)
 def patient_pings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmnet.worker.network.overlay.pathmtu.ANSWER_S", TIMEOUT_S)
+    monkeypatch.setattr("swarmnet.worker.network.paths.pathmtu.ANSWER_S", TIMEOUT_S)
 
 
 async def test_one_task_of_each_other_node_is_pinged() -> None:

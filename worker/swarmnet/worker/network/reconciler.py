@@ -30,7 +30,6 @@ from swarmnet.core.text.cidr import ip_of
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.worker.network import remote_endpoints
-from swarmnet.worker.network.datapath.report import NetworkReport, Report
 from swarmnet.worker.network.desired_state import desired_networks, desired_sandboxes, is_revoked
 from swarmnet.worker.network.dns.naming import build_view
 from swarmnet.worker.network.groups import NetworkGroups
@@ -48,6 +47,7 @@ from swarmnet.worker.network.keys.scopes import key_report
 from swarmnet.worker.network.keys.switched_networks import SwitchedNetworks
 from swarmnet.worker.network.nat.clients import has_had_clients
 from swarmnet.worker.network.paths.prober import Prober
+from swarmnet.worker.network.report import NetworkReport, Report
 
 log = structlog.get_logger()
 

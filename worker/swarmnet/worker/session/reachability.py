@@ -20,7 +20,7 @@ from swarmnet.core.network.enforcement.rules import NetworkPolicy, Rules, compil
 from swarmnet.core.text.timestamps import duration
 from swarmnet.worker.network.interface import SandboxRunner
 from swarmnet.worker.network.netlink.netlink import family_of
-from swarmnet.worker.network.overlay.pathmtu import Echo
+from swarmnet.worker.network.paths.pathmtu import Echo
 
 SMALL_BYTES: Final = 100
 _MAX_CONCURRENT: Final = 64

@@ -11,7 +11,7 @@ from swarmnet.core.network.datapath.desired import Desired, Fallback
 from swarmnet.core.network.datapath.layout import Layout, LayoutCache, layout
 from swarmnet.core.network.datapath.plan import DropSa, PutPolicy, PutSa, plan
 from swarmnet.core.network.keys.epochs import Role, epochs
-from swarmnet.worker.network.datapath.report import installed, sending
+from swarmnet.worker.network.report import installed, sending
 
 NONE, READY, SENDING = Fallback
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.worker.network.datapath import settings
+from swarmnet.worker.network import settings
 
 
 @pytest.mark.parametrize("first_call", ["apply", "settings"], ids=["new network", "adopted network"])

@@ -18,10 +18,10 @@ from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.system import libc
-from swarmnet.worker.network.datapath.report import NetworkReport, report
 from swarmnet.worker.network.ipsec import ledger as ledger_module
 from swarmnet.worker.network.ipsec.ledger import Count, Ledger
 from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
+from swarmnet.worker.network.report import NetworkReport, report
 
 DESIRED = desired(network(phase="prepared"))
 NET = DESIRED.networks[0].id

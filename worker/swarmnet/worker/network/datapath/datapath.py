@@ -27,7 +27,6 @@ from swarmnet.core.network.datapath.desired import (
     sandbox_name,
 )
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, OFFLOAD_GUARD
-from swarmnet.worker.network.datapath.report import Report
 from swarmnet.worker.network.datapath.writer import HostSetup, Writer
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.firewall.firewall_state import firewall_state
@@ -37,6 +36,7 @@ from swarmnet.worker.network.ipsec.probes import PeerProbes, exchange, peer_prob
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, counters
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.nat.host_ports import HostPorts
+from swarmnet.worker.network.report import Report
 
 log = structlog.get_logger()
 

@@ -31,9 +31,9 @@ from swarmnet.core.network.datapath.plan import (
     ResizeSandbox,
     Step,
 )
-from swarmnet.worker.network.datapath.outcome import Outcome
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.nat.balancers import Balancers
+from swarmnet.worker.network.outcome import Outcome
 from swarmnet.worker.network.overlay.links import NETWORK_PREFIX, SANDBOX_PREFIX, Links, NetworkState
 
 _FORWARDING: Final = (PutForward, DropForward)

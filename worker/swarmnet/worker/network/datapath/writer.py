@@ -45,11 +45,11 @@ from swarmnet.core.network.datapath.plan import PutPolicy, RemoveSandbox, plan
 from swarmnet.core.network.datapath.repairs import Repairs, leave_alone
 from swarmnet.core.network.datapath.xfrm import guards
 from swarmnet.core.network.firewall.model import version_of
+from swarmnet.worker.network import settings
 from swarmnet.worker.network.abilities import back_end_of, probe_network
-from swarmnet.worker.network.datapath import settings, stop_record
+from swarmnet.worker.network.datapath import stop_record
 from swarmnet.worker.network.datapath.fixed_tables import FixedTables
 from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
-from swarmnet.worker.network.datapath.report import Report, all_failed, disconnected, report
 from swarmnet.worker.network.dns.runtime_dns import set_capture
 from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.firewall.quota_drops import Counts, QuotaCounters
@@ -59,7 +59,6 @@ from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.network.ipsec.offload import Offload
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, network_tunnels
 from swarmnet.worker.network.nat.balancers import Balancers
-from swarmnet.worker.network.nat.egress import stop_forwarding
 from swarmnet.worker.network.nat.egress_gateway import HostState, read_host
 from swarmnet.worker.network.netlink.conntrack import (
     extend_half_closed_timeout,
@@ -67,12 +66,14 @@ from swarmnet.worker.network.netlink.conntrack import (
     restore_half_closed_timeout,
 )
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.overlay.egress import stop_forwarding
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.overlay.neighbours import limit_settings, raise_neighbour_limits
 from swarmnet.worker.network.policy.archive import FlowArchive
 from swarmnet.worker.network.policy.egress import EgressEnforcer
 from swarmnet.worker.network.policy.enforcer import Enforcer
+from swarmnet.worker.network.report import Report, all_failed, disconnected, report
 
 log = structlog.get_logger()
 

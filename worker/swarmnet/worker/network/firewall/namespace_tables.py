@@ -21,6 +21,7 @@ from swarmnet.core.network.firewall.model import Rule, RuleSet
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.worker.network.firewall import libnftables, tables, xtables
 from swarmnet.worker.network.netlink import nft_sets
+from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Message, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces, in_temporary_namespace
 
@@ -184,7 +185,7 @@ class Ruleset:
         """Give up all tables, which stay in force. An open socket would keep the namespace alive."""
         self._owned.clear()
         if self._socket is not None:
-            tables.close_later(self._socket)
+            close_later(self._socket)
             self._socket = None
 
     def _install(self, table: FixedTable) -> None:

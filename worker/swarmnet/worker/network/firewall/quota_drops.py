@@ -14,6 +14,7 @@ from swarmnet.core.network.firewall.iptables import BLOCKED_LIST, COUNTED
 from swarmnet.core.network.firewall.published_ports import RULE_SET
 from swarmnet.core.network.firewall.quotas import CONNTRACK, FRAGMENTS, NAT_PORTS, NEIGHBOURS, QUOTAS, Quota
 from swarmnet.worker.network.firewall import tables, xtables
+from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.netlink import AF_INET, AF_INET6, NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.netlink.nft_sets import INET
 from swarmnet.worker.network.overlay.namespaces import Namespaces
@@ -103,7 +104,7 @@ def _netfilter() -> Iterator[Netlink]:
     try:
         yield netlink
     finally:
-        tables.close_later(netlink)
+        close_later(netlink)
 
 
 def _counts(netlink: Netlink, quota: Quota) -> list[int]:

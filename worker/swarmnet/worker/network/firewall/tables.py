@@ -6,15 +6,14 @@ in an empty namespace, and reading both copies in the same way.
 
 from __future__ import annotations
 
-import os
 import struct
 from collections.abc import Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
 
 from swarmnet.worker.network.netlink import nft_sets
+from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.netlink import (
     NETLINK_NETFILTER,
     Message,
@@ -24,7 +23,6 @@ from swarmnet.worker.network.netlink.netlink import (
     text,
     walk,
 )
-from swarmnet.worker.network.overlay.namespaces import enter_namespace_of
 
 OWN: Final = b"swarmnet"
 """The text in the name of every swarmnet table and in the comment of every swarmnet iptables rule."""
@@ -37,13 +35,6 @@ _SET_DEFINITION: Final = (_SET_FLAGS, 4, 5, 6, 7, 11)
 """The flags, the types and lengths of keys and values, and the timeout."""
 _OBJECT_TYPE, _OBJECT_DATA, _PACKETS = 3, 4, 2
 _COUNTER, _DROP = (1).to_bytes(4, "big"), bytes(4)
-_closing: Final = ThreadPoolExecutor(
-    1, thread_name_prefix="netfilter-closing", initializer=lambda: enter_namespace_of(os.getpid())
-)
-"""Closing a socket blocks until the kernel has freed all deleted rules and elements.
-
-A thread starts in its creator's namespace, and would keep that alive.
-"""
 
 
 class Key(NamedTuple):
@@ -124,11 +115,6 @@ def packet_counts(netlink: Netlink, family: int, table: str, only: bytes = b"") 
                 if string(found, _EXPRESSION_NAME) == "counter":
                     counts.append(int.from_bytes(attributes(found[_EXPRESSION_DATA])[_PACKETS], "big"))
     return counts
-
-
-def close_later(netlink: Netlink) -> None:
-    """Close a netfilter socket without waiting for it."""
-    _closing.submit(netlink.close)
 
 
 @lru_cache(1024)

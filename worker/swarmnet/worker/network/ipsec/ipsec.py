@@ -18,10 +18,10 @@ from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.system import kernel_setup
-from swarmnet.worker.network.datapath.outcome import Outcome
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.ipsec.ledger import Count, Ledger
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Message, Netlink, NetlinkError
+from swarmnet.worker.network.outcome import Outcome
 
 _PROBE_SPI: Final = 0x000F_E57A
 """An SPI of the unused network index 0, and not below 256 (RFC 4303, section 2.1)."""

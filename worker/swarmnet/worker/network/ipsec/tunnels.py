@@ -19,8 +19,8 @@ from swarmnet.core.network.datapath.xfrm import (
 )
 from swarmnet.core.network.keys.derivation import spi, split_spi
 from swarmnet.core.network.keys.epochs import Role
-from swarmnet.worker.network.datapath.report import sending
 from swarmnet.worker.network.ipsec.xfrm import SaUse
+from swarmnet.worker.network.report import sending
 
 _STATISTICS: Final = Path("/proc/thread-self/net/xfrm_stat")
 """The XFRM error counters of the calling thread's namespace (see the kernel's xfrm_proc page)."""

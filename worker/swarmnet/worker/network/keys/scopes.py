@@ -13,7 +13,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, Derivation, Epoc
 from swarmnet.core.network.keys.epoch_pair_keys import decode
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.network.datapath.report import NetworkReport
+from swarmnet.worker.network.report import NetworkReport
 
 _ROLES: Final = {
     types.EPOCH_ROLE_NEXT: Role.NEXT,

@@ -21,15 +21,15 @@ import structlog
 from swarmnet.core.network.datapath.balancing import Balancer, Change, ChangeCache, stale_flow_test
 from swarmnet.core.network.firewall.balancer import MARKER_PREFIX, PRIORITY_MARKER
 from swarmnet.worker.compat import legacy_ipvs
-from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
-from swarmnet.worker.network.firewall.tables import close_later
 from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import dns_redirect, return_path
 from swarmnet.worker.network.nat.nftables_nat import NftablesNat, OldNftablesNat
+from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, set_timeouts, timeout_settings
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.network.settings import Setting, sysctls
 
 log = structlog.get_logger()
 

@@ -21,12 +21,12 @@ from swarmnet.core.network.firewall.published_ports import with_reply_marks
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.nat import reply_routes
-from swarmnet.worker.network.nat.egress import HAS_IPV6, non_forwarding_links, read_vxlan_port
 from swarmnet.worker.network.nat.open_containers import OpenContainers
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.netlink.routes import list_destinations
+from swarmnet.worker.network.overlay.egress import HAS_IPV6, non_forwarding_links, read_vxlan_port
 
 log = structlog.get_logger()
 

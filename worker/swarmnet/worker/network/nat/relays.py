@@ -18,7 +18,7 @@ from swarmnet.core.network.datapath.ports import host_subnet, is_published_on
 from swarmnet.core.network.firewall.published_ports import PortForward
 from swarmnet.core.network.port_sources import admits
 from swarmnet.host.aio.cancellation import cancel_and_wait
-from swarmnet.worker.network.nat.egress import HAS_IPV6
+from swarmnet.worker.network.overlay.egress import HAS_IPV6
 
 log = structlog.get_logger()
 

@@ -21,7 +21,6 @@ from swarmnet.core.network.datapath.balancing import INGRESS_LINK, Balancer, Ret
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.firewall.model import version_of
 from swarmnet.host.system import bpf
-from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.netlink import entries, route_mtu
 from swarmnet.worker.network.netlink import netlink as nl
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -29,6 +28,7 @@ from swarmnet.worker.network.netlink.netlink import Message, Netlink, attribute,
 from swarmnet.worker.network.overlay import classifiers
 from swarmnet.worker.network.overlay.classifiers import Direction
 from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.network.settings import Setting, sysctls
 
 _NEW_ROUTE, _NEW_RULE = 24, 32
 _DELETE, _GET = 1, 2

@@ -24,7 +24,6 @@ from typing import Final
 from swarmnet.core.network.datapath.balancing import Flow
 from swarmnet.core.network.firewall.quotas import UDP_IDLE_H
 from swarmnet.host.system.files import replace_file
-from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
     AF_INET6,
@@ -40,6 +39,7 @@ from swarmnet.worker.network.netlink.netlink import (
     u8,
     u32,
 )
+from swarmnet.worker.network.settings import Setting, sysctls
 
 NEW, GET, DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2
 ORIGINAL, REPLY, _FILTER = 1, 2, 25

@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeAlias
 
-from swarmnet.worker.network.firewall.tables import close_later
 from swarmnet.worker.network.netlink import conntrack as ct
+from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.netlink import (
     CREATE,
     EXCL,

@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 
 from swarmnet.core.network.datapath import ebpf, frames
 from swarmnet.host.system import bpf
-from swarmnet.worker.network.datapath.settings import Setting
 from swarmnet.worker.network.netlink.netlink import (
     CREATE,
     EXCL,
@@ -31,6 +30,7 @@ from swarmnet.worker.network.netlink.netlink import (
     text,
     u32,
 )
+from swarmnet.worker.network.settings import Setting
 
 NEW_QDISC: Final = 36
 NEW_FILTER: Final = 44

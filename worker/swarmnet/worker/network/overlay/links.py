@@ -31,12 +31,10 @@ from swarmnet.core.network.datapath.egress import EGRESS, Gateway, blocked_subne
 from swarmnet.core.network.datapath.interface import Interface, neighbour_subnets
 from swarmnet.core.network.datapath.layout import VXLAN, VXLAN_NAMES, Forward, Layout, NetworkLinks
 from swarmnet.core.text.cidr import subnet_of
-from swarmnet.worker.network.datapath.settings import ModuleSysctls, Setting, sysctls
-from swarmnet.worker.network.nat import egress
 from swarmnet.worker.network.netlink import entries, route_mtu
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Message, Netlink, NetlinkError, family_of
-from swarmnet.worker.network.overlay import tunnels
+from swarmnet.worker.network.overlay import egress, tunnels
 from swarmnet.worker.network.overlay.carrier import wait_for_carriers
 from swarmnet.worker.network.overlay.classifiers import (
     Direction,
@@ -50,6 +48,7 @@ from swarmnet.worker.network.overlay.classifiers import (
 )
 from swarmnet.worker.network.overlay.foreign import ForeignLinks
 from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.network.settings import ModuleSysctls, Setting, sysctls
 
 log = structlog.get_logger()
 

@@ -30,10 +30,10 @@ from swarmnet.core.network.paths.path import TICK_S, Delivery, Findings, Path
 from swarmnet.core.network.paths.peer import PeerPath, Presence
 from swarmnet.core.network.paths.probe import TAG_BYTES, decode, tag
 from swarmnet.host.system.files import replace_file
-from swarmnet.worker.network.datapath.report import Report
 from swarmnet.worker.network.paths.greetings import Greetings
 from swarmnet.worker.network.paths.sockets import Device, ProbeSockets
 from swarmnet.worker.network.paths.tunnel import Carrier, Tunnel, blocked, carrier_of, condition
+from swarmnet.worker.network.report import Report
 
 log = structlog.get_logger()
 

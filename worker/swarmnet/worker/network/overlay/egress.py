@@ -14,11 +14,11 @@ from typing import Final
 from swarmnet.core.network.datapath import gate
 from swarmnet.core.network.datapath.egress import EGRESS, Gateway, egress_mac
 from swarmnet.core.text.cidr import subnet_of
-from swarmnet.worker.network.datapath.settings import Setting, sysctls
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.overlay.classifiers import Direction, put_filter, read_filter
 from swarmnet.worker.network.overlay.namespaces import allow_ipv6, forbid_ipv6
+from swarmnet.worker.network.settings import Setting, sysctls
 
 _SYSCTL: Final = Path("/proc/sys/net")
 _FORWARD: Final = {4: _SYSCTL / "ipv4/ip_forward", 6: _SYSCTL / "ipv6/conf/all/forwarding"}
