@@ -20,6 +20,7 @@ from swarmnet.core import abilities
 from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.version import describe_node, format_version, nodes_below, supported_version
 from swarmnet.core.identity.key_exchange import HYBRID, is_post_quantum
+from swarmnet.core.identity.node_status import is_refused
 from swarmnet.core.limits import QUIC_MTU, RECONNECT_LIMIT_S
 from swarmnet.core.network import conditions
 from swarmnet.core.network.encrypting import describe_unfinished, needs_esp
@@ -162,7 +163,7 @@ def _taken_names(swarm: Swarm) -> Iterator[Finding]:
 
 def _refused_managers(swarm: Swarm) -> Iterator[Finding]:
     for node in (view.node for view in swarm.nodes):
-        if node.role == types.ROLE_MANAGER and node.message.startswith("refused: "):
+        if node.role == types.ROLE_MANAGER and is_refused(node):
             fix = "Follow the advice in the refusal."
             yield Finding("refused manager", f"{node.hostname} {node.message}", "problem", fix)
 
@@ -210,7 +211,7 @@ def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
             "TIME` "
             "changes that."
         )
-    if refused := [each.hostname for each in not_ready if each.message.startswith("refused: ")]:
+    if refused := [each.hostname for each in not_ready if is_refused(each)]:
         return f"Follow the advice in the refusal, or run `swarmnet info` on {first_few(refused)}."
     in_doubt = any(each.state == types.NODE_STATE_UNKNOWN for each in not_ready)
     needed = {slot.node_id for view in swarm.services for slot in (*view.waiting, *view.left_behind)}

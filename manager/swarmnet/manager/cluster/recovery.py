@@ -23,6 +23,7 @@ from swarmnet.core.compat.version import CURRENT, check_supported
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.clients import remove_all_clients
 from swarmnet.core.identity.listed_keys import mark_keys_stale
+from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.schema import new_state
@@ -261,7 +262,7 @@ def revoke_credentials_and_workers(transaction: Transaction) -> None:
             changed = transaction.edit(node)
             changed.unconfirmed, changed.state = True, types.NODE_STATE_UNKNOWN
             changed.stranded = transaction.cluster().stranded
-            changed.message = _UNCONFIRMED
+            set_node_message(changed, _UNCONFIRMED)
             transaction.put(changed)
 
 

@@ -16,6 +16,7 @@ import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotLeader, SwarmnetError
+from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text import hostport
@@ -172,7 +173,8 @@ def _apply_membership(node: types.Node, member: Member | None) -> None:
 
 def _become_manager(node: types.Node) -> None:
     node.role, node.state = types.ROLE_MANAGER, types.NODE_STATE_READY
-    node.fenced, node.demoted, node.message = False, False, ""
+    node.fenced, node.demoted = False, False
+    set_node_message(node, "")
     for worker_field in (
         "data_path_address",
         "data_path_translated",
@@ -186,7 +188,8 @@ def _become_manager(node: types.Node) -> None:
 
 def _become_worker(node: types.Node) -> None:
     node.role, node.state = types.ROLE_WORKER, types.NODE_STATE_DOWN
-    node.demoted, node.message = True, _DEMOTED.format(id=node.meta.id)
+    node.demoted = True
+    set_node_message(node, _DEMOTED.format(id=node.meta.id))
     for manager_field in ("address", "bootstrap_address", *_CERTIFICATE_FIELDS):
         node.ClearField(manager_field)
 

@@ -6,6 +6,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.hosts import is_host_name
+from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.ids import check_name
 from swarmnet.core.store.calls import call_of
@@ -73,7 +74,8 @@ class NodeHandlers(HandlerGroup):
             if request.HasField("availability"):
                 node.availability = request.availability
                 if node.unconfirmed:
-                    node.unconfirmed, node.message = False, STRANDED_MESSAGE if node.stranded else ""
+                    node.unconfirmed = False
+                    set_node_message(node, STRANDED_MESSAGE if node.stranded else "")
                 _update_forced_drain(transaction, node, force=request.force)
             if request.HasField("role"):
                 self._request_role(transaction, node, request)

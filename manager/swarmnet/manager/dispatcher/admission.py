@@ -19,7 +19,9 @@ import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat import wording
 from swarmnet.core.errors import FailedPrecondition, PermissionDenied, SwarmnetError
+from swarmnet.core.identity.node_status import absence_of, is_refused, set_node_message
 from swarmnet.core.identity.session_proof import is_signed_by
 from swarmnet.core.store.events import DUPLICATE
 from swarmnet.core.store.state import State, Transaction
@@ -45,7 +47,6 @@ _POLL_S: Final = 0.1
 _LEDGER_MARGIN: Final = 1000
 """A bound on the ledger changes that a restored worker makes before it learns of the restore."""
 _MAX_REASON_CHARS: Final = 500
-_REFUSED: Final = "refused: "
 
 
 class _Location(NamedTuple):
@@ -134,7 +135,7 @@ class Admission:
         self._refusals = {  # no registration clears a manager's message
             node.meta.id: _Refusal(node.message, now, now)
             for node in self._state.all(types.Node)
-            if node.role == types.ROLE_MANAGER and node.message.startswith(_REFUSED)
+            if node.role == types.ROLE_MANAGER and is_refused(node)
         }
 
     def forget(self, node_id: str) -> None:
@@ -186,7 +187,7 @@ class Admission:
         if node.unconfirmed:
             return  # the restore has stored the reason and the remedy
         reason = error.message[:_MAX_REASON_CHARS]  # it may quote the worker
-        message = _REFUSED + ". ".join(filter(None, (reason, error.hint)))
+        message = wording.NODE_REFUSED + ". ".join(filter(None, (reason, error.hint)))
         now = self._monotonic()
         if known is not None and (known.message == message or now < known.first + NEW_REASON_S):
             known.last = now
@@ -210,7 +211,8 @@ class Admission:
                     del self._refusals[node_id]
             elif not batch.full:
                 changed = transaction.edit(node)
-                changed.message = message
+                refused = bool(message) and refusal.duplicate is None
+                set_node_message(changed, message, absence_of(node), refused=refused)
                 transaction.put(changed)
                 batch.add(changed)
                 if message and refusal.duplicate is not None and not refusal.reported:

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.identity.node_status import absence_of, set_node_message
 from swarmnet.core.limits import HEARTBEATS_MISSED_DOWN
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE, reconnect_limit_s
@@ -258,7 +259,7 @@ class Liveness:
             self._departures[node_id] = node.capabilities.departure
         if node.state == types.NODE_STATE_UNKNOWN:
             self._unknown.add(node_id)
-            if node.absence == types.ABSENCE_EXCUSED:
+            if absence_of(node) == types.ABSENCE_EXCUSED:
                 self._excused[node_id] = node.stand_in_node_id
         if self._uplink is not None and self._uplink.is_local(node):
             self._local.add(node_id)
@@ -351,11 +352,11 @@ class _NodeUpdates:
             node = self.transaction.get(types.Node, node_id)
             if node is None or not _is_awaited(node):
                 continue
-            stored = node.state, node.stranded, node.absence, node.stand_in_node_id
+            stored = node.state, node.stranded, absence_of(node), node.stand_in_node_id
             if stored != (state, stranded, absence, stand_in):
                 changed = self.transaction.edit(node)
-                changed.state, changed.message, changed.stranded = state, message, stranded
-                changed.absence, changed.stand_in_node_id = absence, stand_in
+                changed.state, changed.stranded, changed.stand_in_node_id = state, stranded, stand_in
+                set_node_message(changed, message, absence)
                 self.transaction.put(changed)
                 self._batch.add(changed)
 

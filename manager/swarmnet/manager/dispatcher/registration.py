@@ -19,6 +19,7 @@ from swarmnet.core.errors import (
     SwarmnetError,
 )
 from swarmnet.core.identity.listed_keys import Credential, awaits_report, confirm_node_key
+from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.ids import check_name
 from swarmnet.core.network.gossip.wire_ids import Malformed, check_address
 from swarmnet.core.network.keys.pair_key import check_public, check_signing_key
@@ -180,7 +181,8 @@ def register(
     list_if_unsigned(transaction, changed)
     changed.capabilities.CopyFrom(hello.capabilities)
     changed.state = types.NODE_STATE_READY
-    changed.message, changed.absence, changed.stand_in_node_id = "", types.ABSENCE_UNSPECIFIED, ""
+    set_node_message(changed, "")
+    changed.stand_in_node_id = ""
     changed.fenced = changed.demoted = changed.stranded = False
     if credential is not None and awaits_report(node) and is_enabled(transaction, Feature.LISTED_KEYS):
         confirm_node_key(changed, credential, types.ROLE_WORKER)

@@ -21,6 +21,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput
+from swarmnet.core.compat import wording
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import (
     AlreadyExists,
@@ -30,6 +31,7 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unavailable,
 )
+from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
@@ -63,7 +65,6 @@ from swarmnet.manager.dispatcher.uplink import Uplink
 from swarmnet.manager.loops.loop import Batch, Loop
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import rekey_for_worker, request_limited_rotation
-from swarmnet.manager.network.steps import LEFT
 from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.server.admission import source_of
 from swarmnet.manager.server.identity import current_caller
@@ -368,7 +369,7 @@ def _leave(transaction: Transaction, node_id: str, leave: dispatcher.Leave, now:
     if node is not None:
         changed = transaction.edit(node)
         changed.state = types.NODE_STATE_DOWN
-        changed.message, changed.absence = LEFT, types.ABSENCE_LEFT
+        set_node_message(changed, wording.NODE_LEFT, types.ABSENCE_LEFT)
         transaction.put(changed)
         request_limited_rotation(transaction, (GOSSIP_SCOPE,), "node left", now)
 

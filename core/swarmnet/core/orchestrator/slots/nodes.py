@@ -8,6 +8,7 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.identity.node_status import absence_of
 from swarmnet.core.identity.roles import is_being_promoted
 from swarmnet.core.orchestrator.attached import EXTERNAL_IMAGE
 from swarmnet.core.orchestrator.constraints import allowed
@@ -39,10 +40,10 @@ def presence_of(node: types.Node | None) -> Presence:
     if node.state == types.NODE_STATE_READY:
         return Presence.HEARD
     if node.state == types.NODE_STATE_DOWN:
-        return Presence.GONE if node.absence == types.ABSENCE_LEFT else Presence.DOWN
+        return Presence.GONE if absence_of(node) == types.ABSENCE_LEFT else Presence.DOWN
     if node.stranded or node.unconfirmed:
         return Presence.STRANDED
-    return Presence.EXCUSED if node.absence == types.ABSENCE_EXCUSED else Presence.AWAITED
+    return Presence.EXCUSED if absence_of(node) == types.ABSENCE_EXCUSED else Presence.AWAITED
 
 
 def is_lost(node: types.Node | None) -> bool:
