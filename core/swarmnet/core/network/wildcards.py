@@ -8,10 +8,9 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network import egress_policy
+from swarmnet.core.network.shared_domains import is_shared
 
 MANY: Final = 16
-_REGISTRIES: Final = frozenset({"ac", "co", "com", "edu", "go", "gob", "gov", "ne", "net", "or", "org"})
-"""The labels under which countries register unrelated sites, as in co.uk."""
 
 
 def with_wildcards(rules: Sequence[types.EgressRule]) -> list[tuple[types.EgressRule, int]]:
@@ -27,14 +26,9 @@ def with_wildcards(rules: Sequence[types.EgressRule]) -> list[tuple[types.Egress
             if (key[0] in names or key[0].startswith("*.")) and len(labels := key[0].split(".")) > depth:
                 below[(".".join(("*", *labels[-depth:])), *key[1:])].append(key)
         for wildcard, members in below.items():
-            if len(members) >= MANY and not _is_registry(wildcard[0]):
+            if len(members) >= MANY and not is_shared(wildcard[0].removeprefix("*.")):
                 counts[wildcard] = sum(map(counts.pop, members))
     return [
         (types.EgressRule(destination=destination, protocol=protocol, first_port=port), count)
         for (destination, protocol, port), count in counts.items()
     ]
-
-
-def _is_registry(wildcard: str) -> bool:
-    _, *labels = wildcard.split(".")
-    return len(labels) == 2 and labels[0] in _REGISTRIES and len(labels[1]) == 2

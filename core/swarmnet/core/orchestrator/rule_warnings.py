@@ -12,6 +12,7 @@ from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.rule_repairs import listed
 from swarmnet.core.network.rule_urls import WELL_KNOWN_PORTS
+from swarmnet.core.network.shared_domains import is_shared
 
 Exists: TypeAlias = Callable[[str], bool | None]
 """A function that reports whether a service of some name exists, or returns None if it cannot tell."""
@@ -57,7 +58,7 @@ def network_warnings(
 
 
 def _egress_slip(rule: types.EgressRule, before: types.EgressRule | None) -> str:
-    """Describe a destination that is a stray word or a useless address, or return ""."""
+    """Describe a destination that is a stray word, a useless address or too wide, or return ""."""
     name, ports = rule.destination, _ports(rule)
     if (network := egress_policy.network_of(name)) is not None:
         if network.num_addresses == 1 and network[0].is_unspecified:
@@ -67,6 +68,11 @@ def _egress_slip(rule: types.EgressRule, before: types.EgressRule | None) -> str
             subnet = f"{name}/{8 if name.endswith('.0.0.0') else 16}{ports}"
             return f"allows only that one address. For a subnet, add its prefix length, e.g. {subnet}."
         return ""
+    if name.startswith("*.") and is_shared(name[2:]):
+        return (
+            f"may allow anyone's server, because unrelated owners get names under {name[2:]}. "
+            "List the names that the service needs instead."
+        )
     if name == "localhost":
         return "has no effect: localhost is the task itself. For its host, use --host-add NAME:host-gateway."
     if name in _EVERYTHING:

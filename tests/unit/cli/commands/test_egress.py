@@ -81,15 +81,34 @@ def test_check_repeats_no_password(run, ends):
     assert "hunter2" not in repr(run(f"policy check {ends}", 1))
 
 
+SHARED = (
+    "co.uk",
+    "github.io",
+    "cloudfront.net",
+    "s3.amazonaws.com",
+    "amazonaws.com",
+    "eu-west-1.compute.amazonaws.com",
+    "storage.googleapis.com",
+    "xn--55qx5d.cn",
+)
+
+
+@pytest.mark.parametrize("domain", [*SHARED, "GitHub.IO", "example.com", "example.co.uk", "corp.internal"])
+def test_a_wildcard_under_which_anyone_gets_a_name_is_accepted_with_a_warning(run, domain):
+    result = run(f"service update -d --egress-policy enforce --allow-to-add '*.{domain}:443' db")
+    assert ("anyone's server" in result.err) == (domain.lower() in SHARED)
+
+
 @pytest.mark.parametrize(
     ("names", "suggested"),
     [
         ([f"b{n}.s3.test" for n in range(1100)] + ["login.test"], ["*.s3.test", "login.test"]),
         ([f"a.b{n}.s3.test" for n in range(20)], ["*.s3.test"]),
+        ([f"b{n}.example.co.uk" for n in range(20)], ["*.example.co.uk"]),
         ([f"b{n}.eu.s3.test" for n in range(20)] + ["us.s3.test"], ["*.eu.s3.test", "us.s3.test"]),
         *(
             (names, names)
-            for names in ([f"b{n}.{each}" for n in range(10, 30)] for each in ("test", "co.uk"))
+            for names in ([f"b{n}.{each}" for n in range(10, 30)] for each in ("test", *SHARED))
         ),
     ],
 )
