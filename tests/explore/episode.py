@@ -37,6 +37,7 @@ INVARIANTS: Final = (
     packets.names_resolve,
     packets.new_connections_follow_rules,
     kernel.interfaces_match_networks,
+    kernel.hosts_keep_their_timeouts,
     reports.policy_check_is_true,
     bystanders.bystanders_keep_running,
     bystanders.bystanders_keep_connecting,

@@ -22,7 +22,7 @@ from tests.waiting import eventually
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.firewall import quotas
-from swarmnet.core.network.firewall.quotas import UDP_TIMEOUT_TABLE, conntrack_quota
+from swarmnet.core.network.firewall.quotas import TIMEOUT_TABLE, conntrack_quota
 from swarmnet.worker.network.netlink import conntrack
 
 __all__ = ["hosts"]
@@ -182,6 +182,6 @@ def test_one_port_cannot_fill_the_table_with_long_lived_flows(
             left_s = [int(row.split()[4]) for row in rows if f"dport={port} " in row]
             assert sum(each > 3600 for each in left_s) == lasting
         assert not one.run(one.datapath._repair_firewall()), "entries added by packets need no repair"
-    assert UDP_TIMEOUT_TABLE in one.here(tables)
+    assert TIMEOUT_TABLE in one.here(tables)
     one.run(one.datapath.remove_all())
-    assert UDP_TIMEOUT_TABLE not in one.here(tables)
+    assert TIMEOUT_TABLE not in one.here(tables)

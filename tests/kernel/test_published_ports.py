@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv6Network
 from pathlib import Path
 
@@ -33,6 +33,7 @@ from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
+from swarmnet.core.network.firewall import quotas
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
@@ -389,27 +390,56 @@ def test_published_port_is_withdrawn_when_gossip_moves_to_it(hosts: tuple[Host, 
     assert refused == {task_id(one): "port 7947/udp not published here: it is reserved for gossip"}
 
 
-def test_half_closed_connection_to_a_published_port_may_stay_idle(hosts: tuple[Host, Host, Host]) -> None:
-    """The default conntrack timeout is one minute. The host's setting is restored afterwards."""
+HALF_CLOSED = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
+
+
+@pytest.mark.parametrize("path", ["published", "loopback", "egress", "another program"])
+def test_only_half_closed_connections_of_tasks_may_stay_idle(hosts, path) -> None:
+    """The default conntrack timeout is one minute."""
     one, two, outside = hosts
-    setting = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
-    before = one.here(setting.read_text)
     one.run(one.datapath.prepare())
-    assert one.apply(publishing(one, two, HostPort("tcp", 8080, 80))).unpublished == {}
-    with (
-        serving(one, 80) as server,
-        outside.here(lambda: socket.create_connection((one.address, 8080), 5)) as client,
-    ):
-        accepted, _ = server.accept()
-        with accepted:
-            client.shutdown(socket.SHUT_WR)
-            assert accepted.recv(10) == b""
-            until = time.monotonic() + TIMEOUT_S
-            while (left := half_closed_s(one)) < 86400 and time.monotonic() < until:
-                time.sleep(0.01)
-            assert left > 86400
-    one.run(one.datapath.remove_all())
-    assert one.here(setting.read_text) == before
+    published = 8081 if path == "another program" else 8080
+    assert one.apply(publishing(one, two, HostPort("tcp", published, 80))).unpublished == {}
+    listen = partial(socket.create_server, ("", 8080))
+    serve, place, address = {
+        "published": (lambda: serving(one, 80), outside.here, one.address),
+        "loopback": (lambda: serving(one, 80), one.here, "127.0.0.1"),
+        "egress": (
+            lambda: outside.here(listen),
+            lambda work: one.run(one.datapath.run_in_sandbox(task_id(one), work)),
+            outside.address,
+        ),
+        "another program": (lambda: one.here(listen), outside.here, one.address),
+    }[path]
+    with serve() as server:
+        left = half_closed_s(one, server, place, address)
+    assert left <= 60 if path == "another program" else left > 86400
+
+
+def test_tasks_follow_a_change_of_the_hosts_tcp_timeout(hosts) -> None:
+    one, two, outside = hosts
+    one.apply(publishing(one, two, HostPort("tcp", 8080, 80)))
+    one.here(lambda: HALF_CLOSED.with_name("nf_conntrack_tcp_timeout_established").write_text("7200"))
+    assert one.run(one.datapath.reconcile()).repairs == {}
+    with serving(one, 80) as server:
+        assert 3600 < half_closed_s(one, server, outside.here, one.address) <= 7200
+
+
+@pytest.mark.parametrize("end", ["leave", "upgrade"])
+def test_kernel_without_timeout_policies_gets_the_sysctl_instead(hosts, monkeypatch, end) -> None:
+    one, two, outside = hosts
+    with monkeypatch.context() as patch:
+        patch.setattr(quotas, "_UDP_TIMEOUT", "ct timeout unsupported")
+        one.run(one.datapath.prepare())
+        one.apply(publishing(one, two, HostPort("tcp", 8080, 80)))
+        one.here(lambda: HALF_CLOSED.write_text("60"))
+        assert "close_wait restored" in one.run(one.datapath.reconcile()).repairs[""]
+        with serving(one, 80) as server:
+            assert half_closed_s(one, server, outside.here, one.address) > 86400
+    if end == "upgrade":
+        one.restart()
+    one.run(one.datapath.prepare() if end == "upgrade" else one.datapath.remove_all())
+    assert one.here(HALF_CLOSED.read_text) == "60\n"
 
 
 @pytest.mark.parametrize("bridged", ["0", "1"], ids=["plain", "br_netfilter"])
@@ -426,8 +456,16 @@ def test_task_reaches_ports_published_on_its_own_host(hosts: tuple[Host, Host, H
             assert udp_round_trip(near, one.address, 5514, far)
 
 
-def half_closed_s(host: Host) -> int:
-    """Return the remaining conntrack timeout of the connection to port 8080."""
-    tracked = host.here(Path("/proc/thread-self/net/nf_conntrack").read_text)
+def half_closed_s(host: Host, server, place, address) -> int:
+    """Half-close a connection from `place` to port 8080, and return its conntrack timeout on the host."""
+    with place(lambda: socket.create_connection((address, 8080), TIMEOUT_S)) as client:
+        accepted, _ = server.accept()
+        with accepted:
+            client.shutdown(socket.SHUT_WR)
+            assert accepted.recv(10) == b""
+            accepted.send(b"x")  # acknowledges the FIN
+            assert client.recv(10) == b"x"
+            tracked = host.here(Path("/proc/thread-self/net/nf_conntrack").read_text)
     (row,) = (line.split() for line in tracked.splitlines() if "dport=8080" in line)
+    assert row[5] == "CLOSE_WAIT"
     return int(row[4])

@@ -147,7 +147,6 @@ LINKS = (
     sysctl("host", "ipv4.conf.eth0.forwarding"),
     sysctl("host", "ipv4.conf.sn-egress.forwarding"),
     sysctl("host", "ipv4.conf.sn-egress.route_localnet"),
-    sysctl("host", "netfilter.nf_conntrack_tcp_timeout_close_wait", 60),
     sysctl("ingress", "ipv6.conf.vx0.disable_ipv6", 1),
 )
 RETURN_PATH = (

@@ -64,6 +64,15 @@ def _flaws(evidence: Evidence, endpoint: Endpoint) -> Iterator[str]:
             yield f"{endpoint} has MTU {mtus.get(address)} on ingress, not {allowed[0]} to {allowed[-1]}"
 
 
+def hosts_keep_their_timeouts(evidence: Evidence) -> Iterator[str]:
+    """Other programs' half-closed connections expire as before, if the kernel has timeout policies."""
+    setup = evidence.swarm.model.setup
+    for host in () if setup.emulated else setup.workers:
+        found = evidence.swarm.shell(host, "cat /proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
+        if int(found) != 60:
+            yield f"{host} tracks all half-closed connections for {int(found)} s"
+
+
 def dump(swarm: Swarm, host: str) -> str:
     return swarm.shell(host, _KERNEL_STATE)
 

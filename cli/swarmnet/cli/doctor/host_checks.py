@@ -224,7 +224,10 @@ def _firewall(works: Callable[[str], bool]) -> Finding:
 def _udp_timeouts(works: Callable[[str], bool]) -> Iterator[Finding]:
     """Yield a hint if conntrack timeouts for idle UDP flows cannot be extended."""
     if not works(_CT_TIMEOUT_PROBE):
-        wrong = "replies through published ports are dropped after a flow has been idle for 30 s to 2 min"
+        wrong = (
+            "replies through published ports are dropped after a flow has been idle for 30 s to 2 min, "
+            "and a worker raises the timeout of all programs' half-closed TCP connections"
+        )
         kernel = "Use a kernel with nf_tables and CONFIG_NF_CONNTRACK_TIMEOUT."
         fix = kernel if shutil.which("nft") else install_command("nft")
         yield Finding("UDP", wrong, fix=fix)

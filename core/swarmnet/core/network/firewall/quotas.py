@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.ebpf import FROM_PACKET_SOCKET, FROM_RAW_SOCKET
@@ -42,7 +43,7 @@ QUOTAS: Final = (CONNTRACK, NAT_PORTS, FRAGMENTS, NEIGHBOURS)
 SHARES: Final = 4
 UDP_IDLE_H: Final = 2
 """The conntrack timeout of idle UDP flows in hours. Many programs send again after one hour."""
-UDP_TIMEOUT_TABLE: Final = "swarmnet-silence"
+TIMEOUT_TABLE: Final = "swarmnet-silence"
 
 _PREROUTING: Final = Chain("prerouting", "mangle", MANGLE)
 _UDP_TIMEOUT: Final = (
@@ -166,8 +167,11 @@ def neighbour_quota(subnets: Sequence[str], table_sizes: Mapping[int, int]) -> R
     return RuleSet(NEIGHBOURS.rule_set, tuple(rules), tuple(sets)) if rules else None
 
 
-def host_udp_timeouts(table_size: int, *, can_count: bool = True) -> RuleSet:
-    """Return the rules that give UDP flows from and to sandboxes a conntrack timeout of `UDP_IDLE_H`.
+def host_timeouts(table_size: int, tcp: Mapping[str, int], *, can_count: bool = True) -> RuleSet:
+    """Return the rules that set the conntrack timeouts of flows from and to sandboxes.
+
+    `tcp` has the host's timeouts by state. A half-closed connection gets that of an established one, and a
+    UDP flow gets `UDP_IDLE_H`.
 
     With the kernel's defaults (30 s unanswered, else 120 s), NAT loses late replies and moves idle clients to
     another backend. Long timeouts may fill a quarter of the table, and a quarter of that for one destination
@@ -184,8 +188,13 @@ def host_udp_timeouts(table_size: int, *, can_count: bool = True) -> RuleSet:
         if can_count
         else []
     )
+    # A timeout object copies the host's other values when it is created, and cannot change afterwards.
+    name = f"tcp{crc32(repr(sorted(tcp.items())).encode()):08x}"
+    half_closed = f"ct timeout {name} {{ protocol tcp; policy = {{ close_wait : {tcp['established']} }}; }}"
     rules = (
         Rule(_BEFORE_DNAT, "accept", in_link=Not(EGRESS)),
+        Rule(_BEFORE_DNAT, "", protocol="tcp", nft=f'ct timeout set "{name}"'),
+        Rule(_AFTER_ROUTING, "", out_link=EGRESS, protocol="tcp", nft=f'ct timeout set "{name}"'),
         Rule(_BEFORE_DNAT, "accept", protocol=Not("udp")),
         *(each.detect for each in levels),
         *(each.apply for each in levels),
@@ -193,7 +202,7 @@ def host_udp_timeouts(table_size: int, *, can_count: bool = True) -> RuleSet:
         Rule(_AFTER_ROUTING, "", in_link=Not(EGRESS), out_link=EGRESS, protocol="udp", nft=extend),
     )
     sets = (dynamic_set("ports", "inet_service"), *(line for each in levels for line in each.sets))
-    return RuleSet(UDP_TIMEOUT_TABLE, rules, (_UDP_TIMEOUT, _BRIEF_TIMEOUT, *sets), keep_table=True)
+    return RuleSet(TIMEOUT_TABLE, rules, (_UDP_TIMEOUT, _BRIEF_TIMEOUT, half_closed, *sets), keep_table=True)
 
 
 class _Level(NamedTuple):
@@ -231,14 +240,14 @@ def _levels(name: str, divisor: int, flows: int, statement: str = "") -> Iterato
 
 
 def sandbox_udp_timeouts(table_size: int) -> RuleSet:
-    """Return the equivalent of `host_udp_timeouts` inside a sandbox. DNS queries keep the default timeout."""
+    """Return the UDP part of `host_timeouts` for a sandbox. DNS queries keep the default timeout."""
     rules = (
         Rule(_AFTER_ROUTING, "accept", nft=f"ct original ip daddr {RESOLVER_ADDRESS}"),
         Rule(
             _AFTER_ROUTING, "", protocol="udp", nft=f'{_rate(table_size // SHARES)} ct timeout set "silent"'
         ),
     )
-    return RuleSet(UDP_TIMEOUT_TABLE, rules, (_UDP_TIMEOUT,), keep_table=True)
+    return RuleSet(TIMEOUT_TABLE, rules, (_UDP_TIMEOUT,), keep_table=True)
 
 
 def _rate(flows: int) -> str:

@@ -103,7 +103,7 @@ class Datapath:
     async def prepare(self) -> None:
         """Set up the egress rules and the host's conntrack timeout, before any sandbox needs them."""
         await self._gateway.open(beside=self._guard)
-        await self._run(self._writer.prepare)
+        await self._run(self._writer.prepare, self._host_setup())
 
     async def apply(self, desired: Desired) -> Report:
         """Program the kernel to match `desired`. Failures are listed in the report and do not stop the
@@ -123,6 +123,7 @@ class Datapath:
             egress_refusal=self._gateway.refusal,
             egress_subnets=self._gateway.subnets,
             is_isolated=self._gateway.isolation is not None,
+            has_own_timeouts=self._gateway.has_own_timeouts,
             sysctls=self._ports.sysctls(),
         )
 
@@ -149,7 +150,7 @@ class Datapath:
         report = await self._run(self._writer.reconcile, self._host_setup())
         if self._has_applied:
             await self._gateway.exempt(report.egress, beside=self._guard)
-            await self._gateway.follow_source_routing()
+            await self._gateway.follow_host()
         notices = ", ".join(filter(None, (repaired, report.repairs.get("", ""))))
         repairs = report.repairs | ({"": notices} if notices else {})
         conflicts = ", ".join(self._ports.poll())

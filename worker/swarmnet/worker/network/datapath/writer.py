@@ -90,6 +90,7 @@ class HostSetup:
     egress_refusal: str
     egress_subnets: tuple[str, ...]
     is_isolated: bool
+    has_own_timeouts: bool
     sysctls: Mapping[str, int]
 
 
@@ -122,7 +123,7 @@ class Writer:
         self._failures: dict[str, str] = {}
         """The networks and sandboxes that did not reach `_programmed`, the layout of the last pass."""
         self._stop_record = run_dir / "stopped.json"
-        self._is_open = self._follows_stop = self._is_prepared = False
+        self._is_open = self._follows_stop = self._extends_timeout = False
         self._last_mtu: dict[str, int] = {}
         self._desired: Desired | None = None
         self._layouts = LayoutCache(release_gil)
@@ -150,9 +151,13 @@ class Writer:
             log.info("load balancer back end selected", by=chosen.name)
         return table
 
-    def prepare(self) -> None:
-        extend_half_closed_timeout(self._half_closed)
-        self._is_prepared = True
+    def prepare(self, host: HostSetup) -> None:
+        """Raise the whole host's timeout of half-closed connections, unless sandboxes have their own."""
+        self._extends_timeout = not host.has_own_timeouts
+        if self._extends_timeout:
+            extend_half_closed_timeout(self._half_closed)
+        else:
+            restore_half_closed_timeout(self._half_closed)
 
     def read_host(self) -> HostState:
         return read_host(self._sockets[0], self._non_forwarding)
@@ -220,6 +225,8 @@ class Writer:
 
     def _restore_settings(self, repairs: Repairs, host: HostSetup) -> bool:
         """Restore the settings that differ, and report whether any did. A failure disconnects nothing."""
+        if self._extends_timeout and host.has_own_timeouts:
+            self.prepare(host)
         changed = False
         for owner, read in self._settings(host) if self._is_open else ():
             restored, errors = settings.restore(read)
@@ -235,7 +242,7 @@ class Writer:
         """Yield the readers of the settings of all that is built, by the name of its network or sandbox."""
         yield "", limit_settings
         yield "", partial(settings.sysctls, host.sysctls)
-        if self._is_prepared:
+        if self._extends_timeout:
             yield "", lambda: iter([half_closed_setting(self._half_closed)])
         if (wanted := self._programmed) is None or self._desired is None:
             return
@@ -437,7 +444,7 @@ class Writer:
 
     def remove_all(self, *, comes_back: bool) -> dict[str, str]:
         self._desired = self._programmed = None
-        self._is_prepared = False
+        self._extends_timeout = False
         self.egress_rules.release(())
         self.enforcer.close()
         self._layouts = LayoutCache(release_gil)

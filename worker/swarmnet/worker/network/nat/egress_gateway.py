@@ -65,6 +65,7 @@ class EgressGateway:
         self._vxlan_port = 0
         self._reply_marks: Mapping[str, int] = {}
         self._routing_error = ""
+        self._tcp: Mapping[str, int] = {}
         self.firewall: firewall.Firewall | None = None
         self.isolation: firewall.Firewall | None = None
         """The rules that mark packets for the bridge's gate. The gate is installed only after them."""
@@ -87,7 +88,7 @@ class EgressGateway:
             networks = frozenset(subnet for each in desired.networks for subnet in each.subnets)
             if (networks, desired.vxlan_port) != (self._networks, self._vxlan_port):
                 await self._choose_subnets(networks, beside, desired.vxlan_port)
-                await self.follow_source_routing()
+                await self.follow_host()
         if not any(sandbox.egress for sandbox in desired.sandboxes):
             self._networks = None  # without the bridge's route, another program may take the subnets
 
@@ -98,9 +99,16 @@ class EgressGateway:
             self._exempted = None
             await self._choose_subnets(self._networks or frozenset(), beside)
 
-    async def follow_source_routing(self) -> None:
-        """Make the replies of published ports follow the host's current source routing rules."""
-        if self.subnets and await self._route_replies(self.subnets):
+    @property
+    def has_own_timeouts(self) -> bool:
+        """Whether rules give the sandboxes' flows other conntrack timeouts than the host's."""
+        return quotas.TIMEOUT_TABLE in self.quotas
+
+    async def follow_host(self) -> None:
+        """Follow the host's current TCP timeouts and, for published ports' replies, its source routing."""
+        if self.subnets and (
+            await self._route_replies(self.subnets) or self._tcp != conntrack.tcp_timeouts()
+        ):
             await self._install_quotas(self.subnets)
 
     async def _route_replies(self, subnets: Sequence[str]) -> bool:
@@ -162,7 +170,7 @@ class EgressGateway:
         )
 
     async def _install_quotas(self, subnets: Sequence[str]) -> None:
-        size = conntrack.table_size()
+        size, self._tcp = conntrack.table_size(), conntrack.tcp_timeouts()
         flows = with_reply_marks(quotas.conntrack_quota(subnets, size), self._reply_marks)
         for rules, risk in self._quota_rules(flows, size):
             try:
@@ -179,7 +187,7 @@ class EgressGateway:
         """Yield each rule set with the risk of lacking it. The caller installs one before taking the next."""
         yield flows, "one container can fill the conntrack table"
         yield quotas.nat_port_quota(), "one container can use up the NAT ports for a destination"
-        timeouts = quotas.host_udp_timeouts(size, can_count=quotas.NAT_PORTS.rule_set in self.quotas)
+        timeouts = quotas.host_timeouts(size, self._tcp, can_count=quotas.NAT_PORTS.rule_set in self.quotas)
         yield timeouts, "idle UDP flows of containers expire after the default timeout"
         yield quotas.fragment_quota(_reassembly_limits()), "one container can fill the IP reassembly memory"
 

@@ -108,6 +108,14 @@ def timeout_settings() -> Iterator[Setting]:
     return sysctls({f"netfilter/{name}": value for name, value in _TIMEOUTS.items()})
 
 
+def tcp_timeouts() -> dict[str, int]:
+    """Return the host's timeouts of TCP connections by state, except that of half-closed ones."""
+    prefix = "nf_conntrack_tcp_timeout_"
+    files = (each for each in _SETTINGS.glob(f"{prefix}*") if each.name != _HALF_CLOSED)
+    found = {each.name.removeprefix(prefix): int(each.read_text()) for each in files}
+    return {"established": 5 * 86400} | found  # the kernel's default, while its module is not loaded
+
+
 def half_closed_setting(memory: Path) -> Setting:
     """Return what `extend_half_closed_timeout` sets."""
     least, found = (read_sysctl(f"netfilter/{each}", 0) for each in (_ESTABLISHED, _HALF_CLOSED))
@@ -118,6 +126,7 @@ def half_closed_setting(memory: Path) -> Setting:
 def extend_half_closed_timeout(memory: Path) -> None:
     """Raise the host's conntrack timeout of half-closed TCP connections to that of established ones.
 
+    This affects all programs, so it is only for kernels without timeout policies.
     The previous value is saved in the file `memory`.
     """
     with suppress(FileNotFoundError):
