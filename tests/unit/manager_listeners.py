@@ -159,6 +159,7 @@ class MadeUpSwarm:
 
     def __post_init__(self) -> None:
         self.streams = OpenStreams(self.check_known)
+        self.authorizer = self
 
     def servicer(self, service: str) -> object:
         if service == BOOTSTRAP:

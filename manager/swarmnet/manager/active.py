@@ -6,7 +6,6 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import TypeAlias
 
@@ -15,9 +14,8 @@ import grpc.aio
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, dispatcher_pb2, raft_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.pipe import Pipe
-from swarmnet.core.compat.version import CURRENT, check_supported, requested_version
-from swarmnet.core.errors import NoLeader, SwarmnetError, Unauthenticated, Unavailable
-from swarmnet.core.identity.listed_keys import accepts_node, credential_in
+from swarmnet.core.compat.version import CURRENT
+from swarmnet.core.errors import NoLeader
 from swarmnet.core.schema import new_state
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.manual import page
@@ -35,7 +33,6 @@ from swarmnet.manager.cluster.encryption_at_rest import AutolockReconciler, eras
 from swarmnet.manager.cluster.host_worker import HostWorker, report_worker
 from swarmnet.manager.cluster.notices import ManagerNotices
 from swarmnet.manager.cluster.role_manager import RoleManager
-from swarmnet.manager.cluster.root_rotation import Callers
 from swarmnet.manager.compat.old_leaders import check_forwardable
 from swarmnet.manager.control.context import ControlContext
 from swarmnet.manager.control.servicer import Control
@@ -51,28 +48,18 @@ from swarmnet.manager.raft.node import RaftNode
 from swarmnet.manager.raft.storage import directory as storage
 from swarmnet.manager.raft.transport.service import RaftService
 from swarmnet.manager.raft.transport.wire import Wire
-from swarmnet.manager.server.admission import Rpc
+from swarmnet.manager.server.authorizer import Authorizer
 from swarmnet.manager.server.bootstrap import BootstrapService, CertificateService, Issuer
 from swarmnet.manager.server.connection_limits import ConnectionLimiter
-from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller
-from swarmnet.manager.server.key_check import (
-    ListedClients,
-    LocalKeyCheck,
-    check_key,
-    list_older_client,
-    list_own_key,
-)
 from swarmnet.manager.server.peer_tls import PeerSecurity
 from swarmnet.manager.server.peers import Peers
 from swarmnet.manager.server.pipeline import Pipelines
 from swarmnet.manager.server.refusals import Refusals
-from swarmnet.manager.server.role_check import OpenStreams, check_may_join, check_recognized
 from swarmnet.manager.server.server import (
     AUTHORITY,
     BOOTSTRAP,
     CONTROL,
     DISPATCHER,
-    RAFT,
     STOP_GRACE_S,
     close,
     make_bootstrap_server,
@@ -108,12 +95,6 @@ class ActiveManager:
         self.store = Store(new_state())
         self.refused: Counter[str] = Counter()
         self.peers = Peers(self.node_id, lambda: self.credentials)
-        me = settings.member(self.node_id)
-        self._loop = asyncio.get_running_loop()
-        self._local_keys = LocalKeyCheck(self.store.state, self._is_current, self._note_unlisted_peer)
-        self._security = PeerSecurity(lambda: self.credentials, self._local_keys.judge)
-        self._wire = Wire(me, self._security, self.refused)
-        self._listed_clients = ListedClients(self.store.state)
         self._lag = LoopLag()
         self._refusals = Refusals(self._record_refusals)
         self._notices = ManagerNotices(self.store.state, self.store.record_events, self.leads)
@@ -125,11 +106,21 @@ class ActiveManager:
             self._refusals.note_attachment,
             self._uplink,
         )
-        self._streams = OpenStreams(self._check_member)
-        self._majority = Majority(self.peers, self._streams.end_following)
-        self._callers = Callers(self._streams.callers)
         self._connection_limiter = ConnectionLimiter(settings.open_ports, max_connections_per_address())
         self._leadership = Leadership(self.store, self._make_leader)
+        self.authorizer: Authorizer = Authorizer(
+            self.store,
+            self.peers,
+            lambda: self.credentials,
+            self._refusals,
+            loops_run=lambda: self._leadership.running,
+            is_listed_peer=self._is_listed_peer,
+            show_refusal=self._dispatcher.admission.record_refusal,
+            on_call=self._lag.expect_work,
+        )
+        self._security = PeerSecurity(lambda: self.credentials, self.authorizer.local_keys.judge)
+        self._wire = Wire(settings.member(self.node_id), self._security, self.refused)
+        self._majority = Majority(self.peers, self.authorizer.streams.end_following)
         self._servicers = self._make_servicers()
         self._pipelines = Pipelines()
         self._servers: list[grpc.aio.Server] = []
@@ -150,11 +141,19 @@ class ActiveManager:
         roles = RoleManager(self.store, self.peers, self.node_id)
         versions = VersionMonitor(self._version_of)
         return Leader(
-            self.store, self._dispatcher, roles, versions, callers=self._callers, managers=self.peers
+            self.store,
+            self._dispatcher,
+            roles,
+            versions,
+            callers=self.authorizer.callers,
+            managers=self.peers,
         )
 
     def _hears_managers(self) -> bool:
         return any(self.peers.reachable(each) for each in self.peers.members() if each != self.node_id)
+
+    def _is_listed_peer(self, manager_id: str) -> bool:
+        return self._wire.is_listed(manager_id)
 
     def _version_of(self, manager_id: str) -> int | None:
         return CURRENT if manager_id == self.node_id else self._wire.version_of(manager_id)
@@ -182,7 +181,9 @@ class ActiveManager:
             CONTROL: Control(context),
             DISPATCHER: self._dispatcher,
             AUTHORITY: CertificateService(self.store, issuer, self.node_id, self.peers.members),
-            BOOTSTRAP: BootstrapService(self.store, issuer, self._pinned_root, self._record_refusal),
+            BOOTSTRAP: BootstrapService(
+                self.store, issuer, self._pinned_root, self.authorizer.record_refusal
+            ),
         }
 
     def _pinned_root(self) -> bytes:
@@ -207,94 +208,8 @@ class ActiveManager:
     def check_forwardable(self, method: str, request: bytes) -> None:
         check_forwardable(self.store.state, method, request)
 
-    async def admit_leading(self, rpc: Rpc) -> None:
-        """Check the current caller's membership, role and key before serving its call as the leader.
-
-        Dispatcher calls are refused until the control loops run, because earlier reports would be lost.
-        """
-        self._lag.expect_work()
-        caller = current_caller()
-        if caller.is_client:
-            self._callers.note(caller.node_id)
-        confirms_itself = hasattr(getattr(self._servicers[rpc.service], rpc.name), "confirms_itself")
-        if not (confirms_itself and caller.is_client and not caller.via):
-            await self.store.read_barrier()
-        if rpc.service == DISPATCHER and not self._leadership.running:
-            raise NoLeader
-        if self._listed_clients.includes(caller):
-            return
-        self._check_member(caller, rpc.service)
-        node = self.store.state.get(types.Node, caller.node_id) if rpc.service == DISPATCHER else None
-        if node is not None and node.role != types.ROLE_WORKER:
-            return  # a promoted worker must learn of its promotion, though its key is no longer listed
-        try:
-            check_key(self.store.state, caller)
-        except UnlistedKey:
-            await self.store.read_barrier()
-            await list_own_key(self.store, self.node_id, credential_in(self.credentials.certificate_pem))
-            self._recheck_key(caller)
-        await list_older_client(self.store, caller)
-
-    def _recheck_key(self, caller: Caller) -> None:
-        """Raise UnlistedKey like `check_key`, and record the refusal if a worker's own key is the cause."""
-        try:
-            check_key(self.store.state, caller)
-        except UnlistedKey as error:
-            node = self.store.state.get(types.Node, caller.node_id)
-            via = self.store.state.get(types.Node, caller.via)
-            is_own = via is None or accepts_node(via, caller.via_credential, types.ROLE_MANAGER)
-            if is_own and node is not None and node.role == types.ROLE_WORKER:
-                self._record_refusal(caller.node_id, error)
-            raise
-
-    def _record_refusal(self, node_id: str, error: SwarmnetError) -> None:
-        if not self.peers.reachable(node_id):  # a copy must not disturb a running manager's entry
-            self._dispatcher.admission.record_refusal(node_id, error)
-
-    def check_known(self, caller: Caller, service: str) -> None:
-        """Check a caller's membership and key against the local state, for a call served without the leader.
-
-        The Raft service checks membership itself, because a joining manager is not a member yet.
-        """
-        if service != RAFT:
-            self._check_member(caller, service)
-        elif not self.leads() and not self.peers.is_member(caller.node_id):
-            return  # a follower refuses it whatever its key
-        try:
-            self._local_keys.check(caller)
-        except UnlistedKey as error:
-            if self.leads():  # the leader's state is current, so waiting cannot help
-                raise Unauthenticated(error.message, hint=error.hint) from None
-            if service == RAFT:
-                raise Unavailable(error.message, hint="Ask the leader: this manager may lag.") from None
-            raise
-
-    def _check_member(self, caller: Caller, service: str) -> None:
-        check_recognized(self.store.state, self.peers.members(), caller, service)
-
-    def _is_current(self) -> bool:
-        return self.leads() or self._wire.is_listed(self.peers.leader_id())
-
-    def _note_unlisted_peer(self, error: Unauthenticated, node_id: str) -> None:
-        """Record that a peer's Raft connection was refused for its certificate key. Runs on Raft's thread.
-
-        Only the leader records this, because a follower's list of valid keys may be outdated.
-        """
-        if self.leads():
-            self._loop.call_soon_threadsafe(partial(self._refusals.note, error, node_id=node_id))
-            self._loop.call_soon_threadsafe(self._record_refusal, node_id, error)
-
-    def serving(self, path: str) -> AbstractContextManager[None]:
-        return self._streams.serving(path)
-
     def has_majority(self) -> bool:
         return self._majority.is_reached()
-
-    async def _admit_member(self, node_id: str, version: int) -> None:
-        await self.store.read_barrier()
-        check_may_join(self.store.state, node_id)
-        check_key(self.store.state, current_caller())
-        check_supported(self.store.state, requested_version(version), f"the manager of node {node_id}")
 
     async def _record_refusals(self, events: Sequence[types.Event], request_id: str) -> None:
         if self.leads():
@@ -316,7 +231,7 @@ class ActiveManager:
         reach.
         """
         settings, credentials = self._settings, lambda: self.credentials
-        service = RaftService(self._admit_member)
+        service = RaftService(self.authorizer.admit_member)
         try:
             nodes = await make_nodes_server(
                 settings.listen,
@@ -346,12 +261,12 @@ class ActiveManager:
         self._run(self._leadership.run())
         self._run(self._refusals.run())
         self._run(self._notices.run())
-        self._run(self._local_keys.run())
+        self._run(self.authorizer.local_keys.run())
         self._run(self._lag.run())
         self._run(self._majority.run())
         self._run(self._uplink.run())
         self._run(self._renew_certificate())
-        self._run(self._streams.run(self.store))
+        self._run(self.authorizer.streams.run(self.store))
         self._run(self._connection_limiter.run())
         assert self._raft is not None, "it was started above"
         self._run(erase_removed_secrets(self.store, self._raft))
@@ -386,10 +301,9 @@ class ActiveManager:
 
     def _on_leadership(self, leads: bool) -> None:
         self._leadership.set_leader(leads)
-        self._local_keys.refresh()
+        self.authorizer.on_leadership(leads)
         if leads:
             self.peers.on_became_leader()
-            self._callers.begin()
 
     def _run(self, work: object) -> None:
         task: asyncio.Task[None] = asyncio.create_task(work)  # type: ignore[arg-type]

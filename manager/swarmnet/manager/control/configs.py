@@ -10,13 +10,14 @@ from swarmnet.core.limits import MAX_CONFIG_BYTES
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.context import HandlerGroup, check_version, confirms_itself
+from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.specs.references import check_unused, file_ids
 from swarmnet.manager.control.specs.templates import check_template
 
 
 class ConfigHandlers(HandlerGroup):
-    @confirms_itself
+    """The config RPCs. Writes may start on stale state: see `WITHOUT_BARRIER` in server/authorizer.py."""
+
     async def CreateConfig(
         self, request: control.CreateConfigRequest, context: object
     ) -> control.CreateConfigResponse:
@@ -56,7 +57,6 @@ class ConfigHandlers(HandlerGroup):
 
         return (await self._store.transact_unconfirmed(decide, call))[0]
 
-    @confirms_itself
     async def UpdateConfig(
         self, request: control.UpdateConfigRequest, context: object
     ) -> control.UpdateConfigResponse:
@@ -92,7 +92,6 @@ class ConfigHandlers(HandlerGroup):
     async def GetConfig(self, request: control.GetRequest, context: object) -> types.Config:
         return lookup.config(self._store.state, lookup.ref_of(request))
 
-    @confirms_itself
     async def RemoveConfig(self, request: control.GetRequest, context: object) -> control.RemoveResponse:
         def decide(transaction: Transaction) -> control.RemoveResponse:
             config = lookup.config(transaction, lookup.ref_of(request))

@@ -103,19 +103,12 @@ class ControlContext:
     """Reports whether a worker is connected and has reported its tasks."""
 
 
-B = TypeVar("B", bound=Callable[..., object])
 Created = TypeVar("Created", types.Config, types.Network, types.Secret, types.Service)
 Listed = TypeVar("Listed", types.Config, types.Network, types.Node, types.Secret, types.Service)
 R = TypeVar("R", bound=Message)
 Changed = TypeVar(
     "Changed", types.Cluster, types.Config, types.Network, types.Node, types.Secret, types.Service
 )
-
-
-def confirms_itself(handler: B) -> B:
-    """Mark an RPC handler that commits or runs its own read barrier, so the server can skip the usual one."""
-    handler.confirms_itself = True  # type: ignore[attr-defined]
-    return handler
 
 
 class HandlerGroup:

@@ -68,8 +68,28 @@ class CallContext(Protocol):
     def time_remaining(self) -> float | None: ...
 
 
+class Authorization(Protocol):
+    """The checks of authorizer.py that the listeners use."""
+
+    async def admit_leading(self, rpc: Rpc) -> None:
+        """Before serving a call as the leader, check that the state is current and the caller is still a
+        member.
+        """
+
+    def check_known(self, caller: Caller, service: str) -> None:
+        """Raise Unauthenticated unless the caller belongs to the swarm, by this manager's possibly stale
+        state.
+        """
+
+    def serving(self, path: str) -> AbstractContextManager[None]:
+        """Return a streaming rpc's context, which raises once the caller is removed or the majority lost."""
+
+
 class Swarm(Protocol):
     """The part of the active manager that the gateway uses."""
+
+    @property
+    def authorizer(self) -> Authorization: ...
 
     def servicer(self, service: str) -> object:
         """Return the local implementation of a gRPC service. Raise FailedPrecondition outside a swarm."""
@@ -84,19 +104,6 @@ class Swarm(Protocol):
 
     def check_forwardable(self, method: str, request: bytes) -> None:
         """Raise FailedPrecondition if the leader's release may ignore part of a Control request."""
-
-    async def admit_leading(self, rpc: Rpc) -> None:
-        """Before serving a call as the leader, check that the state is current and the caller is still a
-        member.
-        """
-
-    def check_known(self, caller: Caller, service: str) -> None:
-        """Raise Unauthenticated unless the caller belongs to the swarm, by this manager's possibly stale
-        state.
-        """
-
-    def serving(self, path: str) -> AbstractContextManager[None]:
-        """Return a streaming rpc's context, which raises once the caller is removed or the majority lost."""
 
     def has_majority(self) -> bool:
         """Report whether this manager leads or hears a leader, or did so within an election's time."""
@@ -164,7 +171,7 @@ class Gateway(grpc.GenericRpcHandler):
         if rpc.path in self._anywhere:
             return None
         if swarm.leads():
-            await swarm.admit_leading(rpc)
+            await swarm.authorizer.admit_leading(rpc)
             return None
         if is_forwarded(context):
             raise NotLeader(

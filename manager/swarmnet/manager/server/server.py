@@ -90,9 +90,11 @@ async def make_nodes_server(
     peer.
     """
     admit = _with_membership_check(nodes_admission(cluster_id), gateway, mark_authenticated)
-    interceptor = Interceptor(
-        admit, refused, renewal_due(credentials), note, lambda path: gateway().serving(path)
-    )
+
+    def serving(path: str) -> AbstractContextManager[None]:
+        return gateway().authorizer.serving(path)
+
+    interceptor = Interceptor(admit, refused, renewal_due(credentials), note, serving)
     reflected, bound = (CONTROL, DISPATCHER, AUTHORITY, RAFT), (_connection_limit(_NODES_SHARE),)
     server = await _server(interceptor, gateway, pipelines, AT_NODES, reflected, bound=bound)
     _bind(address, lambda: server.add_secure_port(address, nodes_server(credentials)))
@@ -108,7 +110,7 @@ def _with_membership_check(
         caller = admit(path, context)
         service = service_of(path)
         if path == RAFT_STATUS or service not in AT_NODES:
-            gateway().check_known(caller, service)
+            gateway().authorizer.check_known(caller, service)
         mark_authenticated(context.peer())
         return caller
 
@@ -143,7 +145,7 @@ async def make_socket_server(
     """Create the server on a unix socket that only root can open. The caller adds Local and starts it."""
 
     def serving(rpc: str) -> AbstractContextManager[None]:
-        return gateway().serving(rpc) if service_of(rpc) == CONTROL else nullcontext()
+        return gateway().authorizer.serving(rpc) if service_of(rpc) == CONTROL else nullcontext()
 
     server = await _server(
         Interceptor(admit_local, serving=serving), gateway, pipelines, AT_SOCKET, (CONTROL, AUTHORITY, LOCAL)

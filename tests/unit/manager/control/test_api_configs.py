@@ -14,6 +14,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, Conflict, InvalidArgument, NotFound, ResourceExhausted
 from swarmnet.core.limits import MAX_CONFIG_BYTES
 from swarmnet.manager.control.servicer import Control
+from swarmnet.manager.server.authorizer import WITHOUT_BARRIER
 from swarmnet.manager.store import Store
 
 
@@ -163,7 +164,7 @@ async def test_handlers_that_skip_the_read_barrier_run_one_before_failing(swarm:
         (NotFound, "UpdateConfig", control.UpdateConfigRequest(ref="nope")),
         (NotFound, "RemoveConfig", control.GetRequest(ref="nope")),
     )
-    marked = {name for name in dir(api) if hasattr(getattr(api, name), "confirms_itself")}
+    marked = {path.rpartition("/")[2] for path in WITHOUT_BARRIER}
     assert marked == {name for _, name, _ in refused}
     for number, (kind, name, request) in enumerate(refused):
         assert raft.barriers == number
