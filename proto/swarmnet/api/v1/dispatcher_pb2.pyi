@@ -546,23 +546,63 @@ class KeyReport(_message.Message):
 
     SCOPES_FIELD_NUMBER: _builtins.int
     LEDGER_FIELD_NUMBER: _builtins.int
+    INVENTORY_FIELD_NUMBER: _builtins.int
     ledger: _builtins.int
     """as in Hello"""
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScopeReport]: ...
+    @_builtins.property
+    def inventory(self) -> Global___Inventory:
+        """since 0.6.0"""
+
     def __init__(
         self,
         *,
         scopes: _abc.Iterable[Global___ScopeReport] | None = ...,
         ledger: _builtins.int = ...,
+        inventory: Global___Inventory | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["inventory", b"inventory"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ledger", b"ledger", "scopes", b"scopes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["inventory", b"inventory", "ledger", b"ledger", "scopes", b"scopes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___KeyReport: _TypeAlias = KeyReport  # noqa: Y015
+
+@_typing.final
+class Inventory(_message.Message):
+    """a node's networks, whatever its assignment"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TAG_FIELD_NUMBER: _builtins.int
+    NAMESPACES_FIELD_NUMBER: _builtins.int
+    SWITCHED_FIELD_NUMBER: _builtins.int
+    tag: _builtins.int
+    """the applied Assignment.inventory_tag; 0 if `namespaces` may be incomplete"""
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in LastNetworks: those in its kernel that this assignment lacks"""
+
+    @_builtins.property
+    def switched(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the ids of the networks that it has ever switched to ESP"""
+
+    def __init__(
+        self,
+        *,
+        tag: _builtins.int = ...,
+        namespaces: _abc.Iterable[_builtins.str] | None = ...,
+        switched: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespaces", b"namespaces", "switched", b"switched", "tag", b"tag"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Inventory: _TypeAlias = Inventory  # noqa: Y015
 
 @_typing.final
 class ScopeReport(_message.Message):
@@ -1282,6 +1322,7 @@ class Assignment(_message.Message):
     HAS_KEPT_IMAGES_FIELD_NUMBER: _builtins.int
     DEPARTURE_FIELD_NUMBER: _builtins.int
     PUBLIC_ADDRESS_FIELD_NUMBER: _builtins.int
+    INVENTORY_TAG_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
@@ -1316,6 +1357,8 @@ class Assignment(_message.Message):
     """as stored from this node's capabilities; since 0.6.0"""
     public_address: _builtins.str
     """With Hello.data_path_translated: the source of this session, if it can be the node's public address. Since 0.6.0"""
+    inventory_tag: _builtins.int
+    """changes with the leader, and when `networks` gains one; since 0.6.0"""
     @_builtins.property
     def more_endpoint_public_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """also trusted, while that key is being replaced"""
@@ -1412,10 +1455,11 @@ class Assignment(_message.Message):
         has_kept_images: _builtins.bool = ...,
         departure: _types_pb2.Departure.ValueType = ...,
         public_address: _builtins.str = ...,
+        inventory_tag: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "departure", b"departure", "drained", b"drained", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "has_kept_images", b"has_kept_images", "heartbeat_period_ms", b"heartbeat_period_ms", "kept_images", b"kept_images", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "public_address", b"public_address", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_kept_images", b"removed_kept_images", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "departure", b"departure", "drained", b"drained", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "has_kept_images", b"has_kept_images", "heartbeat_period_ms", b"heartbeat_period_ms", "inventory_tag", b"inventory_tag", "kept_images", b"kept_images", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "public_address", b"public_address", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_kept_images", b"removed_kept_images", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

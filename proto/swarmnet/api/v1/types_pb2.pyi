@@ -1323,6 +1323,7 @@ class Node(_message.Message):
     STAND_IN_NODE_ID_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     MESSAGE_CRC_FIELD_NUMBER: _builtins.int
+    LAST_NETWORKS_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     hostname: _builtins.str
     index: _builtins.int
@@ -1407,6 +1408,10 @@ class Node(_message.Message):
     def listed_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedKey]:
         """of its certificates; empty: the next one that it reports is listed"""
 
+    @_builtins.property
+    def last_networks(self) -> Global___LastNetworks:
+        """worker that is down; unset: it may have any network. Since 0.6.0"""
+
     def __init__(
         self,
         *,
@@ -1448,14 +1453,39 @@ class Node(_message.Message):
         stand_in_node_id: _builtins.str = ...,
         refused: _builtins.bool = ...,
         message_crc: _builtins.int = ...,
+        last_networks: Global___LastNetworks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "meta", b"meta"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "last_networks", b"last_networks", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "last_networks", b"last_networks", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Node: _TypeAlias = Node  # noqa: Y015
+
+@_typing.final
+class LastNetworks(_message.Message):
+    """those that a worker last reported, or was assigned since"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """"sn-" and the first 12 characters of each network's id"""
+
+    def __init__(
+        self,
+        *,
+        namespaces: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespaces", b"namespaces"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LastNetworks: _TypeAlias = LastNetworks  # noqa: Y015
 
 @_typing.final
 class Network(_message.Message):
