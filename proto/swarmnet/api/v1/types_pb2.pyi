@@ -109,6 +109,8 @@ class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conditi
     """This node's session comes from `subject`, which is not the public address that it advertises. Since 0.6.0"""
     CONDITION_KIND_PUBLIC_ADDRESS_UNKNOWN: _ConditionKind.ValueType  # 10
     """This node should follow its public address, but its session does not show one. Since 0.6.0"""
+    CONDITION_KIND_PLAINTEXT: _ConditionKind.ValueType  # 160
+    """Plaintext of the encrypted `network` keeps arriving from `peer_address`, and is dropped. Since 0.6.0"""
 
 class ConditionKind(_ConditionKind, metaclass=_ConditionKindEnumTypeWrapper): ...
 
@@ -135,6 +137,8 @@ CONDITION_KIND_PUBLIC_ADDRESS_DIFFERS: ConditionKind.ValueType  # 9
 """This node's session comes from `subject`, which is not the public address that it advertises. Since 0.6.0"""
 CONDITION_KIND_PUBLIC_ADDRESS_UNKNOWN: ConditionKind.ValueType  # 10
 """This node should follow its public address, but its session does not show one. Since 0.6.0"""
+CONDITION_KIND_PLAINTEXT: ConditionKind.ValueType  # 160
+"""Plaintext of the encrypted `network` keeps arriving from `peer_address`, and is dropped. Since 0.6.0"""
 Global___ConditionKind: _TypeAlias = ConditionKind  # noqa: Y015
 
 class _Transport:
