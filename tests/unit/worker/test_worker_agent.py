@@ -48,7 +48,6 @@ class Kernel:
         self.failures: dict[str, str] = {}
         self.unpublished: dict[str, str] = {}
         self.disconnected: frozenset[str] = frozenset()
-        self.shadowed: dict[str, str] = {}
         self.broken: OSError | None = None
         self.repair_count = 0
         self.repairs: dict[str, str] = {}
@@ -96,7 +95,6 @@ class Kernel:
             networks,
             failed,
             unpublished=self.unpublished,
-            shadowed=self.shadowed,
             disconnected=self.disconnected,
         )
 
@@ -807,21 +805,6 @@ async def test_kernel_is_repaired_periodically(bench: Bench, monkeypatch: pytest
     assert (notice.action, notice.network_id, notice.reason) == ("repair", NET, "SA put back: 1")
     assert began <= notice.repaired_at.seconds <= time.time()
     assert ("front", "SA put back: 1") in [(each.get("network"), each.get("repairs")) for each in logs]
-
-
-async def test_operators_are_warned_once_of_a_subnet_that_the_host_has_a_route_to(bench: Bench) -> None:
-    bench.kernel.shadowed = {"10.0.1.0/24": "10.0.0.0/16"}
-    internal, assignment = assigned(task(NET)), assigned(task(NET))
-    internal.networks[0].network.internal = True
-    await bench.after(internal)
-    assert bench.notices == []
-    assignment.networks[0].network.name = "backend"
-    for each in (assignment, assigned(), assignment):
-        await bench.after(each)
-    (notice,) = bench.notices
-    assert (notice.action, notice.network_id) == ("path", NET)
-    assert "subnet 10.0.1.0/24 of network backend overlaps 10.0.0.0/16" in notice.reason
-    assert "do not reach" not in notice.reason, "`status` would take it for a path between nodes"
 
 
 async def test_port_conflict_is_an_event_but_no_altered_state(bench: Bench) -> None:

@@ -108,7 +108,7 @@ class Runtime:
         )
         sweep = Sweeper().schedule
         self.underlay = UnderlayWatch(
-            config.data_path, partial(self.conditions.set, "underlay"), self._changed
+            config.data_path, partial(self.conditions.set, "underlay"), notify, self._changed
         )
         self.paths = Prober(
             ProbeSockets(datapath.network_namespace),

@@ -16,11 +16,17 @@ _MAYBE_PRIVATE: Final = ("10.", "172.", "192.168.", "fd")
 """A cheap first test, because a router has a million routes."""
 
 
+def likely_routes(destinations: Iterable[str]) -> list[str]:
+    """Return as many destinations as are cheap to parse, private ones first."""
+    return nsmallest(_MAX_PARSED, destinations, key=lambda e: (not e.startswith(_MAYBE_PRIVATE), e))
+
+
 def select_routes(destinations: Iterable[str]) -> list[str]:
     """Return the destinations that a subnet is most likely to hide: private ones first, then the widest."""
-    likely = nsmallest(_MAX_PARSED, destinations, key=lambda e: (not e.startswith(_MAYBE_PRIVATE), e))
     kept: list[IPv4Network | IPv6Network] = []
-    for route in sorted(_parse(likely), key=lambda each: (not each.is_private, each.prefixlen)):
+    for route in sorted(
+        _parse(likely_routes(destinations)), key=lambda each: (not each.is_private, each.prefixlen)
+    ):
         # Local and broadcast addresses have routes too, and temporary IPv6 addresses change daily.
         if route.num_addresses > 1 or not any(route.network_address in each for each in kept):
             kept.append(route)

@@ -7,9 +7,9 @@ costs no Raft writes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from functools import cache, partial
+from functools import cache
 from itertools import chain, islice
 from math import comb
 from typing import Final, NamedTuple, cast
@@ -17,10 +17,10 @@ from typing import Final, NamedTuple, cast
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.limits import MAX_CONDITIONS_OF_A_KIND, QUIC_MTU
-from swarmnet.core.network.datapath.layout import largest_mtu, smallest_mtu
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.entitlement import holders, may_hold_networks
 from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.network.mtu import Framing, narrow_paths, widest_own_mtu
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
@@ -94,40 +94,44 @@ def _fit(network: types.Network, nodes: Collection[types.Node], *, exempts: bool
     With `exempts`, ignore drained nodes, and interfaces and paths that cannot carry the network at all.
     A down node counts with its last report, because its tasks may still serve.
     """
-    by_id = {each.meta.id: each for each in nodes}
-    version = 6 if any(":" in each.data_path_address for each in nodes) else 4
-    leaves = cache(partial(largest_mtu, ip_version=version, encrypted=needs_esp(network)))
-    least = smallest_mtu(each.cidr for each in network.subnets)
-    has_lanes = bool(network.lane_indices)
-    encap = has_lanes or any(each.data_path_udp for each in nodes)
-    # Workers leave room for the fallback to any peer, and all must arrive at the same MTU.
-    in_udp = encap or any(_between(by_id, types.CONDITION_KIND_ESP_IN_UDP))
-
-    def counts(mtu: int) -> bool:
-        return mtu > 0 and (not exempts or leaves(mtu, encap=encap) >= least)
-
-    members = {
-        id_: e for id_, e in by_id.items() if not exempts or e.availability != types.AVAILABILITY_DRAIN
-    }
-    interfaces = {id_: mtu for id_, each in members.items() if counts(mtu := each.capabilities.underlay_mtu)}
+    members = {each.meta.id: each for each in nodes}
+    framing = Framing.among(network, members, encrypted=needs_esp(network))
+    if exempts:
+        members = {
+            id_: each for id_, each in members.items() if each.availability != types.AVAILABILITY_DRAIN
+        }
+    interfaces, paths = _underlay(members, cache(framing.is_usable) if exempts else bool)
     if len(members) < 2 or not interfaces:
         return _Fit()
-    paths = [each for each in _between(members, types.CONDITION_KIND_NARROW_PATH) if counts(each[1].mtu)]
-    fits = leaves(min(chain(interfaces.values(), (each.mtu for _, each in paths))), encap=in_udp)
-    # With steps, a worker's interfaces follow only its own option for ESP in UDP, and not its peers'.
-    # Without steps, some workers may not know lanes, and must be told to leave room for them.
-    own = (
-        leaves(mtu, encap=has_lanes or by_id[id_].data_path_udp if exempts else encap and not has_lanes)
-        for id_, mtu in interfaces.items()
-    )
-    if fits >= max(own):
+    fits = framing.fitting_mtu(min(chain(interfaces.values(), paths.values())))
+    if fits >= widest_own_mtu(framing, (members[id_] for id_ in interfaces), in_steps=exempts):
         return _Fit()
-    if not exempts or network.mtu or fits >= QUIC_MTU:
-        return _Fit(max(fits, least))
-    wide = {id_ for id_, mtu in interfaces.items() if leaves(mtu, encap=in_udp) >= QUIC_MTU}
-    narrow = {frozenset((id_, e.peer_node_id)) for id_, e in paths if leaves(e.mtu, encap=in_udp) < QUIC_MTU}
+    blames = exempts and not network.mtu and fits < QUIC_MTU
+    return _Fit(max(fits, framing.least), _too_narrow(framing, interfaces, paths) if blames else ())
+
+
+def _underlay(
+    members: Mapping[str, types.Node], counts: Callable[[int], bool]
+) -> tuple[dict[str, int], dict[tuple[str, str], int]]:
+    """Return the MTUs that count: of the interfaces by node id, and of the narrow paths by their ends."""
+    interfaces = {id_: mtu for id_, each in members.items() if counts(mtu := each.capabilities.underlay_mtu)}
+    paths: dict[tuple[str, str], int] = {}
+    for id_, path in narrow_paths(members):
+        if counts(path.mtu):
+            ends = id_, path.peer_node_id
+            paths[ends] = min(path.mtu, paths.get(ends, path.mtu))
+    return interfaces, paths
+
+
+def _too_narrow(
+    framing: Framing, interfaces: Mapping[str, int], paths: Mapping[tuple[str, str], int]
+) -> list[str]:
+    """Return the ids of the nodes that keep the MTU below what QUIC needs, while others allow more."""
+    fits = cache(framing.fitting_mtu)
+    wide = {id_ for id_, mtu in interfaces.items() if fits(mtu) >= QUIC_MTU}
+    narrow = (frozenset(ends) for ends, mtu in paths.items() if fits(mtu) < QUIC_MTU)
     blamed = (interfaces.keys() - wide if wide else set()) | _behind(narrow, wide)
-    return _Fit(max(fits, least), sorted(blamed)[:MAX_CONDITIONS_OF_A_KIND])
+    return sorted(blamed)[:MAX_CONDITIONS_OF_A_KIND]
 
 
 def _behind(narrow: Iterable[frozenset[str]], nodes: AbstractSet[str]) -> set[str]:
@@ -146,15 +150,6 @@ def _behind(narrow: Iterable[frozenset[str]], nodes: AbstractSet[str]) -> set[st
         blamed.update(id_ for id_, count in ends.items() if count == most)
         paths = {each for each in paths if each.isdisjoint(blamed)}
     return blamed
-
-
-def _between(members: dict[str, types.Node], kind: int) -> Iterator[tuple[str, types.NodeCondition]]:
-    """Yield the members' ids with their conditions of one kind that may concern another member."""
-    for id_, node in members.items():
-        found = [each for each in node.capabilities.conditions if each.kind == kind]
-        yield from ((id_, each) for each in found if each.peer_node_id in members)
-        if len(found) >= MAX_CONDITIONS_OF_A_KIND:  # the omitted paths are no narrower than the last
-            yield id_, found[-1]
 
 
 def _concerned(event: Event, transaction: Transaction) -> Iterable[str] | None:

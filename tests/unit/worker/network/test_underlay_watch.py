@@ -11,15 +11,15 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.control_pb2 import CreateNetworkRequest
 from swarmnet.api.v1.shared_pb2 import SharedNetworks
 from swarmnet.core.network.datapath.desired import Fallback
-from swarmnet.core.network.datapath.layout import network_mtu
 from swarmnet.core.network.host_routes import select_routes
 from swarmnet.core.network.kvstore.changes import with_network
+from swarmnet.core.network.mtu import network_mtu
 from swarmnet.worker.network.underlay_watch import UnderlayWatch
 
 
 async def conditions(net, routes=(), **fields):
     found = []
-    watch = UnderlayWatch("", found.extend, lambda: None, lambda _: (1500, list(routes)))
+    watch = UnderlayWatch("", found.extend, list, lambda: None, lambda _: (1500, list(routes)))
     await watch.refresh()
     subnets = [{"cidr": each} for each in net.subnets]
     watch.check(desired(net), {net.id: types.Network(name="net", subnets=subnets, **fields)})
@@ -61,6 +61,23 @@ async def test_hidden_route_is_reported_unless_the_network_is_internal():
     (found,) = await conditions(network(), ["10.0.0.0/16", "10.9.0.0/16"])
     assert (found.kind, found.subject) == (types.CONDITION_KIND_ROUTE_OVERLAP, "10.0.0.0/16")
     assert not await conditions(network(), ["10.0.0.0/16"], internal=True)
+
+
+@pytest.mark.parametrize("wider_routes", [0, 100])
+async def test_operators_get_one_event_for_a_hidden_route(wider_routes):
+    routes = ["10.0.1.0/25", *(f"10.{each + 1}.0.0/16" for each in range(wider_routes))]
+    found, notices = [], []
+    watch = UnderlayWatch("", found.extend, notices.extend, lambda: None, lambda _: (1500, routes))
+    subnets = [{"cidr": "10.0.1.0/24"}]
+    assigned = {"net": types.Network(name="backend", subnets=subnets)}
+    for networks in ({"inner": types.Network(subnets=subnets, internal=True)}, assigned, {}, assigned):
+        watch.check(desired(), networks)
+        await watch.refresh()
+        watch.check(desired(), networks)
+    (notice,) = notices
+    assert (notice.action, notice.network_id) == ("path", "net")
+    assert "subnet 10.0.1.0/24 of network backend overlaps 10.0.1.0/25" in notice.reason
+    assert {(each.network, each.subject) for each in found} == {("backend", "10.0.1.0/25")}
 
 
 def test_subnet_in_a_cluster_store_avoids_the_hosts_routes():

@@ -594,8 +594,6 @@ class _Programmer:
         self._notify, self._report_tunnels = notify, report_tunnels
         self._last_networks: Mapping[str, NetworkReport] = {}
         self._last_error = ""
-        self._warned = set[str]()
-        """The ids of the networks whose overlap with a host route was reported."""
         self.repair_at = 0.0
         self.repair_requested = False
 
@@ -605,7 +603,6 @@ class _Programmer:
         """Program the data path. Return the kernel's report, and an error message if it failed entirely."""
         try:
             report = await self._kernel.apply(desired)
-            self._warn_of_overlaps(assignment, report.shadowed)
             report = await self.repair_if_due(now, assignment) or report
         except (SwarmnetError, OSError) as error:
             reason = one_line(str(error))
@@ -647,18 +644,3 @@ class _Programmer:
             {id_: replace(last.get(id_, empty), error=error) for id_ in assignment.networks},
             {each.id: error for each in sandboxes if not each.in_use},
         )
-
-    def _warn_of_overlaps(self, assignment: NetworkAssignment, routes: Mapping[str, str]) -> None:
-        """Warn once for each network with egress whose subnet hides a host route (`routes`, by subnet)."""
-        for id_ in assignment.networks.keys() - self._warned if routes else ():
-            network = assignment.networks[id_].network
-            subnet = next((each.cidr for each in network.subnets if each.cidr in routes), "")
-            if subnet and not network.internal:
-                self._warned.add(id_)
-                reason = (
-                    f"subnet {subnet} of network {network.name} overlaps {routes[subnet]}, which this host "
-                    "has a route to: the network's tasks here cannot reach hosts and containers there. "
-                    "Create the network again with another --subnet."
-                )
-                log.warning("network subnet overlaps a host route", reason=reason)
-                self._notify([NodeNotice(action="path", network_id=id_, reason=reason)])

@@ -11,12 +11,12 @@ from typing import Final
 import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, sends_in_udp
+from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
+from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork
 from swarmnet.core.network.datapath.egress import EGRESS, shadowed
-from swarmnet.core.network.datapath.layout import deliverable_mtu, largest_mtu, smallest_mtu
-from swarmnet.core.network.host_routes import select_routes
+from swarmnet.core.network.host_routes import MAX_ROUTES, likely_routes, select_routes
+from swarmnet.core.network.mtu import Framing, deliverable_mtu, smallest_mtu
 from swarmnet.core.result_cache import ResultCache
-from swarmnet.host.system.own_address import version_of
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.netlink.routes import list_destinations
@@ -42,7 +42,7 @@ def _read_routes() -> list[str]:
             bridge = rt.index_of(netlink, EGRESS)
             destinations = list_destinations(netlink, bridge)
             if bridge == rt.index_of(netlink, EGRESS):
-                return select_routes(destinations)
+                return likely_routes(destinations)
 
 
 def _read_host(address: str) -> tuple[int, list[str]]:
@@ -55,15 +55,14 @@ def _unusable_path(desired: Desired, network: DesiredNetwork, name: str) -> Iter
     peer = min((each for each in network.peers if each.path_mtu), key=lambda e: e.path_mtu, default=None)
     if peer is None:
         return
-    version, encap = version_of(desired.address), sends_in_udp(desired, network)
-    mtu = largest_mtu(peer.path_mtu, version, encrypted=network.encrypted, encap=encap)
-    if mtu < smallest_mtu(network.subnets):
+    framing = Framing.on_worker(desired, network)
+    if not framing.is_usable(peer.path_mtu):
         yield types.NodeCondition(
             kind=types.CONDITION_KIND_MTU_TOO_LARGE,
             peer_node_id=peer.node_id,
             peer_address=peer.address,
             network=name,
-            mtu=max(0, mtu),
+            mtu=max(0, framing.fitting_mtu(peer.path_mtu)),
             subject="minimum",
         )
 
@@ -72,17 +71,24 @@ class UnderlayWatch:
     """Polls the host's `routes` and the `mtu` of the link with the data path address.
 
     `on_change` runs when either changes, and must lead to a call of `check`. `report` gets the conditions.
+    `notify` gets one event for each network that hides a route.
     """
 
     def __init__(
         self,
         address: str,
         report: Callable[[Iterable[types.NodeCondition]], None],
+        notify: Callable[[Iterable[NodeNotice]], None],
         on_change: Callable[[], None],
         read: Callable[[str], tuple[int, list[str]]] = _read_host,
     ) -> None:
         self._address, self._report, self._on_change, self._read = address, report, on_change, read
         self._shadowed = ResultCache(shadowed)
+        self._notify = notify
+        self._warned = set[str]()
+        self._subnets: tuple[str, ...] = ()
+        self._checked: list[str] = []
+        """`routes`, and those beyond their limit that one of `_subnets` hides."""
         self._cost_s = 0.0
         self.mtu = 0
         self.routes: list[str] = []
@@ -90,15 +96,15 @@ class UnderlayWatch:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(max(_PERIOD_S, self._cost_s / _CPU_SHARE))
-            before = self.mtu, self.routes
+            before = self.mtu, self._checked
             await self.refresh()
-            if (self.mtu, self.routes) != before:
+            if (self.mtu, self._checked) != before:
                 self._on_change()
 
     async def refresh(self) -> None:
         """Read the host. The last MTU is kept while no link has the address."""
         try:
-            mtu, self.routes = await asyncio.to_thread(self._timed_read)
+            mtu, self.routes, self._checked = await asyncio.to_thread(self._timed_read)
         except OSError as error:
             log.warning("failed to read the host's routes", error=str(error))
         else:
@@ -107,13 +113,15 @@ class UnderlayWatch:
     def check(self, desired: Desired, networks: Mapping[str, types.Network]) -> None:
         """Report the networks whose MTU or subnet does not fit this host. `networks` is keyed by id."""
         self._address = desired.address
-        self._report([*self._too_large(desired, networks), *self._overlaps(networks.values())])
+        self._report([*self._too_large(desired, networks), *self._overlaps(networks)])
 
-    def _timed_read(self) -> tuple[int, list[str]]:
+    def _timed_read(self) -> tuple[int, list[str], list[str]]:
         began = time.thread_time()
-        found = self._read(self._address)
+        mtu, destinations = self._read(self._address)
+        routes = select_routes(destinations)
+        hidden = shadowed(self._subnets, destinations) if len(routes) == MAX_ROUTES else {}
         self._cost_s = time.thread_time() - began
-        return found
+        return mtu, routes, [*routes, *hidden.values()]
 
     def _too_large(
         self, desired: Desired, networks: Mapping[str, types.Network]
@@ -130,8 +138,23 @@ class UnderlayWatch:
             if fits >= least:
                 yield from _unusable_path(desired, network, networks[network.id].name)
 
-    def _overlaps(self, networks: Iterable[types.Network]) -> Iterator[types.NodeCondition]:
-        names = {subnet.cidr: each.name for each in networks if not each.internal for subnet in each.subnets}
-        hidden = self._shadowed.of("", tuple(names), self.routes)
-        for name, route in sorted({(names[subnet], route) for subnet, route in hidden.items()}):
+    def _overlaps(self, networks: Mapping[str, types.Network]) -> Iterator[types.NodeCondition]:
+        ids = {subnet.cidr: id_ for id_, e in networks.items() if not e.internal for subnet in e.subnets}
+        self._subnets = tuple(ids)
+        hidden = self._shadowed.of("", self._subnets, self._checked)
+        for subnet, route in hidden.items():
+            self._warn_once(ids[subnet], networks[ids[subnet]].name, subnet, route)
+        for name, route in sorted({(networks[ids[subnet]].name, route) for subnet, route in hidden.items()}):
             yield types.NodeCondition(kind=types.CONDITION_KIND_ROUTE_OVERLAP, network=name, subject=route)
+
+    def _warn_once(self, network_id: str, name: str, subnet: str, route: str) -> None:
+        if network_id in self._warned:
+            return
+        self._warned.add(network_id)
+        reason = (
+            f"subnet {subnet} of network {name} overlaps {route}, which this host has a route to: "
+            "the network's tasks here cannot reach hosts and containers there. "
+            "Create the network again with another --subnet."
+        )
+        log.warning("network subnet overlaps a host route", reason=reason)
+        self._notify([NodeNotice(action="path", network_id=network_id, reason=reason)])

@@ -282,17 +282,13 @@ def _wants_encryption(options: Mapping[str, str]) -> bool:
 
 
 def _warn_about_interfaces(session: Session, network: types.Network) -> None:
-    """Warn about the workers whose interface is too small for the network's explicit MTU."""
-    from swarmnet.core.network.datapath.layout import largest_mtu
+    """Warn about the workers whose interface or paths are too small for the network's explicit MTU."""
+    from swarmnet.core.network.mtu import fitting_mtus
 
-    small: dict[str, int] = {}
-    for node in (each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes):
-        if node.state != types.NODE_STATE_DOWN and (underlay := node.capabilities.underlay_mtu):
-            version = 6 if ":" in node.data_path_address else 4
-            in_udp = node.data_path_udp or bool(network.lane_indices)
-            fits = largest_mtu(underlay, version, encrypted=needs_esp(network), encap=in_udp)
-            if fits < network.mtu:
-                small[node.hostname] = fits
+    listed = (each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes)
+    nodes = {each.meta.id: each for each in listed if each.state != types.NODE_STATE_DOWN}
+    fits = fitting_mtus(network, nodes.values(), encrypted=needs_esp(network))
+    small = {nodes[id_].hostname: mtu for id_, mtu in fits.items() if mtu < network.mtu}
     if small:
         echo(
             f"Warning: an MTU of {network.mtu} does not fit on {shorten(', '.join(sorted(small)))}; "

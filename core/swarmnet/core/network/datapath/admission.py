@@ -17,12 +17,11 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredSandbox,
-    Fallback,
-    needs_encap,
     network_name,
     sandbox_name,
     tunnel_name,
@@ -35,8 +34,9 @@ from swarmnet.core.network.datapath.egress import (
     uses_open_range,
     without_address,
 )
-from swarmnet.core.network.datapath.layout import Layout, largest_mtu, mtu_refusal, smallest_mtu
+from swarmnet.core.network.datapath.layout import Layout
 from swarmnet.core.network.datapath.xfrm import guards
+from swarmnet.core.network.mtu import Framing, network_mtu
 
 NAMESPACE_LOST: Final = "its network namespace was deleted"
 
@@ -123,10 +123,10 @@ def kept_plain(desired: Desired, network_ids: Container[str]) -> Desired:
 
 def mtu_obstacle(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> str:
     """Return why a network's full-size packets would be lost in ESP, or "". Only an automatic MTU adapts."""
-    encap = needs_encap(desired, network) or any(each.fallback is Fallback.SENDING for each in network.peers)
+    framing = Framing.on_worker(desired, network)
     narrowest = min([underlay_mtu, *(each.path_mtu for each in network.peers if each.path_mtu)])
-    fits = largest_mtu(narrowest, 6 if ":" in desired.address else 4, encrypted=True, encap=encap)
-    if fits < (least := smallest_mtu(network.subnets)):
+    fits, least = framing.fitting_mtu(narrowest), framing.least
+    if fits < least:
         return f"its paths would leave an MTU of {fits}, but tasks need {least}; raise the underlay's MTU"
     if fits < network.mtu:
         return f"its paths would leave an MTU of {fits}; run `swarmnet network update` with `--mtu 0`"
@@ -140,7 +140,25 @@ def _network_refusal(desired: Desired, network: DesiredNetwork, host: Host, actu
         return host.udp_refusal
     if network.mtu and network_name(network.id) in actual.networks:
         network = replace(network, mtu=0)  # it can continue with an automatic MTU
-    return mtu_refusal(desired, network, host.underlay_mtu)
+    return _mtu_refusal(desired, network, host.underlay_mtu)
+
+
+def _mtu_refusal(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> str:
+    """Return why this node's interface is too small for a network, or "". No peer can cause a refusal."""
+    alone = Framing.on_worker(desired, replace(network, peers=()))
+    try:
+        largest = alone.require_mtu(underlay_mtu)
+    except FailedPrecondition as error:
+        return str(error)
+    if network.mtu <= largest:
+        return ""
+    advised = network_mtu(desired, replace(network, mtu=0), underlay_mtu)
+    return (
+        f"the network's MTU of {network.mtu} bytes does not fit: an underlay MTU of {underlay_mtu} "
+        f"leaves {largest} for containers\n"
+        "Raise the MTU of the interface that has the data-path address, or give the network "
+        f"--opt mtu={advised} or less. In a swarm, use `swarmnet network update --mtu BYTES NETWORK`."
+    )
 
 
 def _may_stay(desired: Desired, network: DesiredNetwork, host: Host, actual: Layout) -> bool:

@@ -8,8 +8,14 @@ from itertools import combinations
 import pytest
 from tests.unit.datapath_cases import desired, network, task
 
-from swarmnet.core.network.datapath.admission import Host, admit
-from swarmnet.core.network.datapath.desired import ForeignNamespace, network_name, sandbox_name, tunnel_name
+from swarmnet.core.network.datapath.admission import Host, admit, mtu_obstacle
+from swarmnet.core.network.datapath.desired import (
+    Fallback,
+    ForeignNamespace,
+    network_name,
+    sandbox_name,
+    tunnel_name,
+)
 from swarmnet.core.network.datapath.egress import EGRESS, EgressPool
 from swarmnet.core.network.datapath.layout import Layout, layout
 from swarmnet.core.network.datapath.plan import (
@@ -142,3 +148,13 @@ def test_running_task_that_lost_its_egress_interface_keeps_its_networks():
     host = Host(1500, replace(POOL, assigned={}), egress_refusal="no firewall")
     admission, _, steps = outcome(STATE, host, built)
     assert (admission.errors, steps) == ({NAME: "no firewall"}, [])
+
+
+@pytest.mark.parametrize(
+    ("peer", "fits"),
+    [({}, 1416), ({"fallback": Fallback.SENDING}, 1408), ({"encap": True}, 1408), ({"path_mtu": 1400}, 1316)],
+)
+def test_refusal_and_obstacle_name_an_mtu_that_reaches_the_peers(peer, fits):
+    wide = replace(SECRET, mtu=1450, peers=(replace(SECRET.peers[0], **peer),))
+    assert f"--opt mtu={fits} or less" in admit(desired(wide), HOST, Layout()).errors[SECRET_NAME]
+    assert f"an MTU of {fits};" in mtu_obstacle(desired(wide), wide, 1500)
