@@ -2065,6 +2065,7 @@ class ServiceView(_message.Message):
     ACCESS_CHANGES_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
     LEFT_BEHIND_FIELD_NUMBER: _builtins.int
+    NETWORK_HINTS_FIELD_NUMBER: _builtins.int
     desired: _builtins.int
     """the number of tasks that should be running now"""
     running: _builtins.int
@@ -2090,6 +2091,10 @@ class ServiceView(_message.Message):
     def left_behind(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotOnNode]:
         """the volumes that its slots left on nodes of the swarm. Since 0.6.0"""
 
+    @_builtins.property
+    def network_hints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """those `hints` that report incomplete networking. Since 0.6.0"""
+
     def __init__(
         self,
         *,
@@ -2101,10 +2106,11 @@ class ServiceView(_message.Message):
         access_changes: _abc.Iterable[_builtins.str] | None = ...,
         waiting: _abc.Iterable[Global___SlotOnNode] | None = ...,
         left_behind: _abc.Iterable[Global___SlotOnNode] | None = ...,
+        network_hints: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "running", b"running", "service", b"service", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2219,19 +2225,25 @@ class UpdateServiceResponse(_message.Message):
 
     SERVICE_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    ADDITIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def service(self) -> Global___ServiceView: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def additions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """those `warnings` that only list added rules. Since 0.6.0"""
+
     def __init__(
         self,
         *,
         service: Global___ServiceView | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        additions: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "service", b"service", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -41,7 +41,8 @@ class ControlStub:
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next.
+    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
     its request sets `request_id`.
@@ -438,7 +439,8 @@ class ControlServicer:
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next.
+    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
     its request sets `request_id`.
@@ -1450,7 +1452,8 @@ class Control:
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next.
+    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
     its request sets `request_id`.

@@ -42,7 +42,8 @@ class ControlStub:
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next.
+    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
     its request sets `request_id`.
@@ -351,7 +352,8 @@ class ControlAsyncStub(ControlStub):
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next.
+    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
     its request sets `request_id`.
@@ -656,7 +658,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next.
+    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
     its request sets `request_id`.

@@ -479,6 +479,8 @@ class TaskStatus(_message.Message):
     RETAINED_FIELD_NUMBER: _builtins.int
     HOST_PORTS_FIELD_NUMBER: _builtins.int
     HOST_RESTARTED_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    NETWORK_INCOMPLETE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     state: _types_pb2.TaskState.ValueType
     message: _builtins.str
@@ -491,6 +493,10 @@ class TaskStatus(_message.Message):
     """leases only: as in Task"""
     host_restarted: _builtins.bool
     """with FAILED: its host shut down or lost power. Since 0.6.0"""
+    reason: _types_pb2.TaskReason.ValueType
+    """as in Task. Since 0.6.0"""
+    network_incomplete: _builtins.bool
+    """`hint` says which part of its networking is missing. Since 0.6.0"""
     @_builtins.property
     def host_ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PublishedPort]:
         """leases only: the container's published ports, which the scheduler avoids"""
@@ -507,10 +513,12 @@ class TaskStatus(_message.Message):
         retained: _builtins.bool = ...,
         host_ports: _abc.Iterable[_types_pb2.PublishedPort] | None = ...,
         host_restarted: _builtins.bool = ...,
+        reason: _types_pb2.TaskReason.ValueType = ...,
+        network_incomplete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "message", b"message", "retained", b"retained", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "message", b"message", "network_incomplete", b"network_incomplete", "reason", b"reason", "retained", b"retained", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -855,9 +863,12 @@ class Answer(_message.Message):
     IMAGES_FIELD_NUMBER: _builtins.int
     FLOWS_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     error: _builtins.str
     """why the question could not be answered"""
+    cause: _builtins.str
+    """with `error`: UNKNOWN_QUESTION, OLDER_MANAGER or empty. Since 0.6.0"""
     @_builtins.property
     def encryption(self) -> _encryption_pb2.NodeEncryption: ...
     @_builtins.property
@@ -901,10 +912,11 @@ class Answer(_message.Message):
         images: _images_pb2.NodeImages | None = ...,
         flows: _flows_pb2.NodeFlows | None = ...,
         applied: Global___AppliedAnswer | None = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "error", b"error", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "cause", b"cause", "encryption", b"encryption", "error", b"error", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

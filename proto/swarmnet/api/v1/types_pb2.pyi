@@ -458,6 +458,36 @@ TASK_STATE_REMOVE: TaskState.ValueType  # 10
 """desired state only: stop the task, then delete it"""
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 
+class _TaskReason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TaskReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TASK_REASON_UNSPECIFIED: _TaskReason.ValueType  # 0
+    TASK_REASON_PREDECESSOR: _TaskReason.ValueType  # 1
+    """PENDING: it waits for the task `after` to stop"""
+    TASK_REASON_RESTART_DELAY: _TaskReason.ValueType  # 2
+    """PENDING: it waits until `not_before`"""
+    TASK_REASON_PULLING: _TaskReason.ValueType  # 3
+    """PREPARING: its node downloads the image"""
+    TASK_REASON_STARTING: _TaskReason.ValueType  # 4
+    """PREPARING: its process runs, but has not passed its health check"""
+
+class TaskReason(_TaskReason, metaclass=_TaskReasonEnumTypeWrapper):
+    """The ordinary steps that a task's message can report."""
+
+TASK_REASON_UNSPECIFIED: TaskReason.ValueType  # 0
+TASK_REASON_PREDECESSOR: TaskReason.ValueType  # 1
+"""PENDING: it waits for the task `after` to stop"""
+TASK_REASON_RESTART_DELAY: TaskReason.ValueType  # 2
+"""PENDING: it waits until `not_before`"""
+TASK_REASON_PULLING: TaskReason.ValueType  # 3
+"""PREPARING: its node downloads the image"""
+TASK_REASON_STARTING: TaskReason.ValueType  # 4
+"""PREPARING: its process runs, but has not passed its health check"""
+Global___TaskReason: _TypeAlias = TaskReason  # noqa: Y015
+
 class _StandIn:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -3295,6 +3325,8 @@ class Task(_message.Message):
     LEFT_BEHIND_FIELD_NUMBER: _builtins.int
     EVICTION_FIELD_NUMBER: _builtins.int
     EVICTED_AT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_CRC_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -3327,6 +3359,10 @@ class Task(_message.Message):
     """it is SHUTDOWN because its host shut down or lost power. Since 0.6.0"""
     eviction: Global___Eviction.ValueType
     """why it runs only until another task can take over. Since 0.6.0"""
+    reason: Global___TaskReason.ValueType
+    """what `message` reports. Since 0.6.0"""
+    message_crc: _builtins.int
+    """with `reason`: as in Node. Since 0.6.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -3388,10 +3424,12 @@ class Task(_message.Message):
         left_behind: Global___LocalVolumes | None = ...,
         eviction: Global___Eviction.ValueType = ...,
         evicted_at: _timestamp_pb2.Timestamp | None = ...,
+        reason: Global___TaskReason.ValueType = ...,
+        message_crc: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "message", b"message", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
