@@ -37,13 +37,14 @@ from tests.kernel.hosts import (
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.datapath.layout import Layout, endpoint_mtu, layout
+from swarmnet.core.network.datapath.layout import Layout, layout
 from swarmnet.core.network.datapath.plan import Step, plan
 from swarmnet.core.network.datapath.xfrm import peer_policy
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.derivation import Derivation, esp_key, spi
 from swarmnet.core.network.keys.epochs import Epoch, Role
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.network.mtu import Framing
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.datapath import writer
 from swarmnet.worker.network.datapath.datapath import Capability
@@ -165,7 +166,7 @@ def test_a_replayed_packet_is_not_delivered(lab: Lab, pair: Pair, tasks: Tasks) 
 
 def test_largest_task_packet_fits_in_one_underlay_packet(lab: Lab, pair: Pair, tasks: Tasks) -> None:
     one, two = pair
-    largest = bytes(endpoint_mtu(1500, encrypted=True) - 28)
+    largest = bytes(Framing(4, encrypted=True).fitting_mtu(1500) - 28)
     exchange(*tasks, task_ip(two))
     with lab.capture(one) as frames:
         tasks[0].sendto(largest, (task_ip(two), TASK_PORT))

@@ -42,7 +42,7 @@ class SimGateway(EgressGateway):
     """An egress gateway that is ready from the start."""
 
     def __init__(self) -> None:
-        self.firewall, self.isolation, self.refusal, self.shadowed = None, None, "", {}
+        self.firewall, self.isolation, self.refusal = None, None, ""
         self.subnets = ("172.18.0.0/16", "fd73:6e65:1::/64")
 
     async def update(self, desired: Desired, beside: Firewall | None) -> None:

@@ -27,7 +27,7 @@ from swarmnet.cli.doctor.quorum import mebibytes
 from swarmnet.core import limits
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
-from swarmnet.core.network.datapath.layout import endpoint_mtu
+from swarmnet.core.network.mtu import Framing
 from swarmnet.host.system import disk, libc, own_address, tini
 from swarmnet.host.system.boot import is_in_memory
 from swarmnet.host.system.distribution import install_command
@@ -317,7 +317,7 @@ def _mtu(underlay: tuple[str, int], running: Sequence[str], ip_version: int = 4)
         fix = "Set this host's address with --advertise-addr."
         return Finding("MTU", "no default route, so the daemons cannot detect their address", "warning", fix)
     try:
-        largest = endpoint_mtu(mtu, encrypted=True, ip_version=ip_version)
+        largest = Framing(ip_version, encrypted=True).require_mtu(mtu)
     except FailedPrecondition as error:
         return Finding("MTU", error.message, "problem", error.hint)
     fix = f"ip link set {shlex.quote(link)} mtu {_ETHERNET_MTU}, if the path between the hosts supports it."

@@ -60,7 +60,6 @@ class Report:
     unpublished   the error of each connected sandbox whose ports are not published, by ID
     egress        the egress addresses of each sandbox, by ID
     gateway       the IPv4 address of the egress bridge, if it exists
-    shadowed      the host route that a network's subnet overlaps, by subnet
     lost_keys     the IDs of the networks whose traffic waits for a key rotation, because SAs were lost
     conflicts     a summary of new conflicts over published ports, which are already logged
     balanced      the IP versions whose virtual IPs are translated; None if the pass did not get that far
@@ -71,7 +70,6 @@ class Report:
     repairs: dict[str, str] = field(default_factory=dict)
     unpublished: Mapping[str, str] = field(default_factory=dict)
     egress: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    shadowed: Mapping[str, str] = field(default_factory=dict)
     lost_keys: frozenset[str] = frozenset()
     conflicts: str = ""
     balanced: frozenset[int] | None = field(default=None, compare=False)

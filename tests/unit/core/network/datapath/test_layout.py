@@ -12,11 +12,12 @@ from tests.unit.datapath_cases import SELF, desired, network, peer, remote, task
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import MIN_TASK_MTU
 from swarmnet.core.network.datapath.desired import Peer, without_stale_peers
-from swarmnet.core.network.datapath.layout import Forward, LayoutCache, endpoint_mtu, layout
+from swarmnet.core.network.datapath.layout import Forward, LayoutCache, layout
 from swarmnet.core.network.datapath.xfrm import Action, Direction, guards
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, split_spi
 from swarmnet.core.network.keys.epochs import epochs
+from swarmnet.core.network.mtu import Framing
 from swarmnet.core.secret import SecretBytes
 
 SECRET = EpochSecret(network().id, 1, SecretBytes(bytes(32)))
@@ -34,14 +35,17 @@ def esp_packet(inner_packet: int, ip_version: int, *, encap: bool) -> int:
 def test_the_mtu_of_an_encrypted_network_is_the_largest_that_fits(
     underlay: int, ip_version: int, encap: bool
 ) -> None:
-    mtu = endpoint_mtu(underlay, encrypted=True, ip_version=ip_version, encap=encap)
+    mtu = Framing(encrypted=True, ip_version=ip_version, encap=encap).require_mtu(underlay)
     assert esp_packet(mtu, ip_version, encap=encap) <= underlay
     assert esp_packet(mtu + 1, ip_version, encap=encap) > underlay
 
 
 def test_mtus_on_ethernet() -> None:
-    assert (endpoint_mtu(1500, encrypted=False), endpoint_mtu(1500, encrypted=True)) == (1450, 1416)
-    assert endpoint_mtu(1500, encrypted=False, ip_version=6) == 1430
+    assert (Framing(4, encrypted=False).require_mtu(1500), Framing(4, encrypted=True).require_mtu(1500)) == (
+        1450,
+        1416,
+    )
+    assert Framing(encrypted=False, ip_version=6).require_mtu(1500) == 1430
 
 
 def test_one_peer_with_esp_in_udp_lowers_the_network_mtu() -> None:
@@ -88,8 +92,8 @@ def test_other_subnets_of_a_network_are_on_the_link() -> None:
 
 def test_too_small_underlay_mtu_is_rejected_with_both_sizes() -> None:
     with pytest.raises(FailedPrecondition, match="600 bytes leaves 516 for containers, which need 576"):
-        endpoint_mtu(600, encrypted=True)
-    assert endpoint_mtu(MIN_TASK_MTU + 50, encrypted=False) == MIN_TASK_MTU
+        Framing(4, encrypted=True).require_mtu(600)
+    assert Framing(4, encrypted=False).require_mtu(MIN_TASK_MTU + 50) == MIN_TASK_MTU
 
 
 @given(st.booleans(), st.sampled_from((4, 6)), st.booleans(), st.sampled_from((576, 577, 1280)))
@@ -97,7 +101,9 @@ def test_hint_names_the_smallest_sufficient_underlay_mtu(
     encrypted: bool, ip_version: int, encap: bool, least: int
 ) -> None:
     def fits(underlay: int) -> int:
-        return endpoint_mtu(underlay, encrypted=encrypted, ip_version=ip_version, encap=encap, least=least)
+        return Framing(encrypted=encrypted, ip_version=ip_version, encap=encap, least=least).require_mtu(
+            underlay
+        )
 
     with pytest.raises(FailedPrecondition) as refused:
         fits(500)

@@ -115,7 +115,7 @@ class Datapath:
         await self._gateway.exempt(report.egress, beside=self._guard)
         await self._ports.update(desired, report.egress, self._gateway)
         self.on_applied(desired)
-        return replace(report, unpublished=self._ports.unpublished, shadowed=self._gateway.shadowed)
+        return replace(report, unpublished=self._ports.unpublished)
 
     def _host_setup(self) -> HostSetup:
         return HostSetup(

@@ -13,7 +13,7 @@ import structlog
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
-from swarmnet.core.network.datapath.egress import EGRESS, choose_subnets, shadowed
+from swarmnet.core.network.datapath.egress import EGRESS, choose_subnets
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
 from swarmnet.core.network.firewall.model import RuleSet
@@ -73,8 +73,6 @@ class EgressGateway:
         """The quota rule sets that this kernel supports, by name. Traffic also flows without them."""
         self.subnets: tuple[str, ...] = ()
         self.refusal = "egress is not set up yet"
-        self.shadowed: Mapping[str, str] = {}
-        """The host route that a network's subnet overlaps, by subnet."""
 
     async def open(self, beside: firewall.Firewall | None) -> None:
         """Set up egress with the subnets that a previous worker left, or else with free ones."""
@@ -135,7 +133,6 @@ class EgressGateway:
     ) -> None:
         host = await self._read_state()
         port = vxlan_port or self._vxlan_port or host.vxlan_port
-        self.shadowed = await asyncio.to_thread(shadowed, networks, host.taken)  # a router has many routes
         opened = self._open.addresses
         versions = (4, 6) if HAS_IPV6.exists() else (4,)
         try:
