@@ -108,6 +108,7 @@ def split_assignment(
         mesh_marks=frozenset(map(service_mark, mesh_services)),
         epoch_pair_keys=assignment.cluster_version >= Feature.EPOCH_PAIR_KEYS.since,
         rollback=assignment.put_back,
+        inventory_tag=assignment.inventory_tag,
         probed=frozenset(peer.node_id for each in networks.values() if probes for peer in each.peers),
         down=frozenset(peer.node_id for each in assignment.networks for peer in each.peers if peer.down),
         skipped={each.scope: frozenset(each.skipped) for each in assignment.keys if each.skipped},

@@ -4,7 +4,7 @@ They use a key rotation's phases, acknowledgements and grace period (keys/rotati
 Network and not in its KeyScope, so that keys still rotate while a step waits.
 
     (plain)
-      |  on request, or when a node has switched already and the state was restored
+      |  on request, or when any worker has switched already and the state was restored
     PREPARE  send plaintext, accept both    until every node hears every other in ESP; it can be cancelled
       |
     SWITCH   send ESP, accept both          until every node has, and then for the grace period
@@ -129,10 +129,12 @@ def advance(
     timer: Timer,
     deadline_s: float,
     unsure: Collection[str],
+    is_switched: bool,
 ) -> types.Network | None:
     """Return the network after the steps that are possible now, or None if there is none.
 
     `timer` is from `observe`. `unsure` has the workers that may have the network in an earlier step.
+    `is_switched` says that some worker, on the network or not, has switched it to ESP.
     """
     changed, stage = types.Network(), stage_of(network)
     changed.CopyFrom(network)
@@ -140,7 +142,7 @@ def advance(
     if has_drained or steady(now) >= timer.began + deadline_s:
         del changed.former_mtus[:]
     if stage is Stage.PLAIN:
-        if any(acks.get(each, _NO_ACK).switched for each in up):
+        if is_switched:
             start_encrypting(changed, now)
     elif stage is Stage.PREPARED:
         if not awaited(network, up, acks):

@@ -39,6 +39,7 @@ from swarmnet.manager.cluster.init_and_join import FIRST_LEAD_S, own_credentials
 from swarmnet.manager.cluster.stranded_workers import strand_workers
 from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
+from swarmnet.manager.network.inventories import forget_last_networks
 from swarmnet.manager.network.keymanager import replace_keys, terms_of
 from swarmnet.manager.raft import entries
 from swarmnet.manager.raft.status import RaftStatus
@@ -76,6 +77,7 @@ def become_only_manager(
     transaction = Transaction(state)
     _replace_managers(transaction, me)
     mark_keys_stale(transaction)
+    forget_last_networks(transaction)
     change(transaction)
     replace_endpoint_key(transaction, now, older_state=True)
     period_s = terms_of(transaction.cluster()).period_s

@@ -183,6 +183,7 @@ def register(
     changed.state = types.NODE_STATE_READY
     set_node_message(changed, "")
     changed.stand_in_node_id = ""
+    changed.ClearField("last_networks")
     changed.fenced = changed.demoted = changed.stranded = False
     if credential is not None and awaits_report(node) and is_enabled(transaction, Feature.LISTED_KEYS):
         confirm_node_key(changed, credential, types.ROLE_WORKER)

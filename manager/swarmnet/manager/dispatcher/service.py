@@ -157,13 +157,16 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     def _forget(self, node_id: str) -> None:
         """Drop the records of a node that is no longer a worker."""
         self.acks.forget(node_id)
+        self.acks.inventories.forget(node_id)
         if self._store.state.get(types.Node, node_id) is None:
             self.admission.forget(node_id)
 
     def _plan_nodes(self, transaction: Transaction, now: float) -> float | None:
         """Update the nodes' states and status messages. Return when to run again, or None."""
         self._addresses.catch_up()
-        dues = (self._liveness.plan(transaction, now), self.admission.plan(transaction, now))
+        dues = [self._liveness.plan(transaction, now)]
+        self.acks.inventories.store_for_down_workers(transaction)
+        dues.append(self.admission.plan(transaction, now))
         return min((each for each in dues if each is not None), default=None)
 
     # The workers' side
@@ -284,6 +287,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self.hints.forget(node_id)
         if (older := self._sessions.get(node_id)) is not None:
             older.close(Unavailable("this node opened another session"))
+        session.tag_networks = partial(self.acks.inventories.assign, node_id)
         self._sessions[node_id] = session
         log.info("worker session opened", node=node_id)
         self._pusher.push_to(node_id)

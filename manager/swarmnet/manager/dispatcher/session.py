@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final, TypeVar
@@ -54,6 +54,9 @@ class WorkerSession:
         self.put_back = 0
         """The value of Assignment.put_back."""
         self.public_address = ""
+        self.tag_networks: Callable[[Collection[str]], int] = lambda _: 0
+        """Receives the network ids of each queued assignment, and returns its `inventory_tag`."""
+        self._tag = 0
         self._offer = KeyOffer(secrets.token_bytes(32))
         try:
             self._chain = self._offer.managers_end(key_offer) if key_offer else None
@@ -76,7 +79,7 @@ class WorkerSession:
     def offer(self, assignment: NodeAssignment) -> None:
         """Queue the assignment, unless it equals the previous one."""
         if assignment != self._newest:
-            self._newest = assignment
+            self._newest, self._tag = assignment, self.tag_networks(assignment.networks)
             self._unsent = True
             self._wake.set()
 
@@ -106,10 +109,10 @@ class WorkerSession:
             due = len(self._questions)  # later ones must not overtake an assignment offered meanwhile
             if self._unsent and self._newest is not None:
                 self._unsent = False
-                newest = self._newest
+                newest, tag = self._newest, self._tag
                 for blob in self._unsent_blobs(newest.base):
                     yield blob
-                yield self._next_assignment(newest)
+                yield self._next_assignment(newest, tag)
             for _ in range(due):
                 yield dispatcher.ManagerMessage(question=self._questions.popleft())
         if self._removed is not None:
@@ -136,12 +139,13 @@ class WorkerSession:
         offered, self._offered = self._offered, True
         return b"" if offered else self._offer.public
 
-    def _next_assignment(self, newest: NodeAssignment) -> dispatcher.ManagerMessage:
+    def _next_assignment(self, newest: NodeAssignment, tag: int) -> dispatcher.ManagerMessage:
         self._sequence += 1
         seal = self._chain.seal if self._chain is not None else None
         message = message_of(newest, self._sent, seal, deltas=self._deltas)
         self._sent = replace(newest, keys=SecretBytes(b""))
         message.assignment.sequence = self._sequence
+        message.assignment.inventory_tag = tag
         message.assignment.put_back = self.put_back
         message.assignment.public_address = self.public_address
         if self._chain is not None:

@@ -14,11 +14,11 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import MAX_LIVE_EPOCHS, MAX_NETWORKS, MAX_NODES
 from swarmnet.core.network.entitlement import holders
 from swarmnet.core.network.keys import rotation
-from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES
 from swarmnet.core.network.keys.rotation import Ack
 from swarmnet.core.store.state import State
 from swarmnet.manager.loops.slices import SLICE_S
+from swarmnet.manager.network.inventories import Inventories
 
 T = TypeVar("T")
 _NONE: Final[Mapping[str, Ack]] = {}
@@ -42,7 +42,7 @@ def _ack(report: dispatcher.ScopeReport) -> Ack:
         report.retired,
         report.absent,
     )
-    return _shared_ack(*of_keys, report.step, frozenset(report.heard[:MAX_NODES]), obstacle, report.switched)
+    return _shared_ack(*of_keys, report.step, frozenset(report.heard[:MAX_NODES]), obstacle)
 
 
 class PairKeyOffers:
@@ -92,6 +92,7 @@ class Acknowledgements:
         """The decisive holder of each scope that has one; see `expect`."""
         self._waiting: dict[str, dispatcher.KeyReport] = {}
         self.pair_keys = PairKeyOffers()
+        self.inventories = Inventories(state)
         self.on_change: Callable[[], None] = lambda: None
 
     def offer(self, node_id: str, report: dispatcher.KeyReport) -> None:
@@ -127,19 +128,22 @@ class Acknowledgements:
         for scope_id in self._scopes.get(node_id, frozenset()) - reports.keys():
             self._drop(scope_id, node_id)
         for scope_id, scope in reports.items():
+            is_first_spare = scope.spare_pair_key and node_id not in self.pair_keys.spares(scope_id)
             if self.pair_keys.put(node_id, scope):
                 self._changed.add(scope_id)
             known, latest = self._reports.setdefault(scope_id, {}), _ack(scope)
-            if known.get(node_id) != latest:
+            if known.get(node_id) != latest or is_first_spare:
                 known[node_id] = latest
                 self._mark_changed(scope_id, node_id, latest)
         self._scopes[node_id] = frozenset(reports)
+        self._changed |= self.inventories.put(node_id, report)
         if self._changed:
             self.on_change()
 
     def forget(self, node_id: str) -> None:
         """Drop the node's report, for example because it starts a new session."""
         self._waiting.pop(node_id, None)
+        self.inventories.end_session(node_id)
         for scope_id in self._scopes.pop(node_id, ()):
             self._drop(scope_id, node_id)
 
@@ -149,15 +153,12 @@ class Acknowledgements:
         self._decisive.clear()
         self._changed.update(self._reports)
         self._reports.clear()
+        self.inventories = Inventories(self._state)
         self.pair_keys = PairKeyOffers()
 
     def of(self, scope_id: str) -> Mapping[str, Ack]:
         """Return the workers' current acknowledgements of a scope's keys, by node id."""
         return self._reports.get(scope_id, _NONE)
-
-    def has_reported(self, node_id: str) -> bool:
-        """Report whether the node's report is of an assignment. A worker that has just started has none."""
-        return GOSSIP_SCOPE in self._scopes.get(node_id, ())
 
     def changed(self) -> set[str]:
         """Return the key scopes whose acks changed since the last call. Only the key manager calls this."""
@@ -183,7 +184,7 @@ class Acknowledgements:
         return tuple(sorted(rotation.waiting_for(scope, waited_on, self.of(scope_id))))
 
     def _mark_changed(self, scope_id: str, node_id: str, latest: Ack = _NO_ACK) -> None:
-        is_request = latest.exhausted or latest.retired or latest.switched
+        is_request = latest.exhausted or latest.retired
         if is_request or self._decisive.get(scope_id, node_id) == node_id:
             self._changed.add(scope_id)
 

@@ -4,23 +4,27 @@ A worker reports a spare key ahead of time, and a new epoch is created with the 
 workers. So its keys do not change under traffic, and a rotation needs no further step. A worker that joins a
 network, or has lost its keys in a reboot, asks for keys to be published in the live epochs before it starts a
 task there.
+
+The epoch of a restore or a forced new cluster has no such keys, so running tasks use their worker's boot key,
+which gives no forward secrecy. Changing keys within an epoch would lose packets, so the network rotates.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.moment import steady
+from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.epoch_pair_keys import decode, encode
 from swarmnet.core.network.keys.pair_key import check_public
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.network.acks import Acknowledgements
+from swarmnet.manager.network.acks import Acknowledgements, is_up
 
 _REPLACE_INTERVAL_S: Final = 1.0
 """A published key is replaced at most this often for one holder, because each peer then rebuilds its SAs."""
@@ -40,6 +44,31 @@ def first_table(transaction: Transaction, scope_id: str, spares: Mapping[str, by
             if key := spare if _is_valid(spare) else known.get(node.index):
                 keys[node.index] = key
     return encode(keys)
+
+
+def boot_key_users(transaction: Transaction, scope: types.KeyScope, nodes: Sequence[types.Node]) -> set[str]:
+    """Return the ids of an encrypted network's holders, `nodes`, that have no key in its newest epoch."""
+    network = transaction.peek(types.Network, scope.meta.id)
+    if network is None or not needs_esp(network) or not is_enabled(transaction, Feature.EPOCH_PAIR_KEYS):
+        return set()
+    held = transaction.peek(store.ScopeSecrets, scope.meta.id) or store.ScopeSecrets()
+    table = decode(held.pair_keys.get(scope.epochs[-1].number, b""))
+    return {each.meta.id for each in nodes if each.index not in table}
+
+
+def can_replace_boot_keys(
+    scope: types.KeyScope, nodes: Sequence[types.Node], users: Collection[str], acks: Acknowledgements
+) -> bool:
+    """Report whether a rotation now would end the use of boot keys by `users`, and cut off no holder."""
+    reports, spares = acks.of(scope.meta.id), acks.pair_keys.spares(scope.meta.id)
+    sending = {id_ for id_ in users if id_ in reports and reports[id_].sending == scope.epochs[-1].number}
+
+    def is_ready(node: types.Node) -> bool:
+        if is_up(node):
+            return node.state == types.NODE_STATE_READY and node.meta.id in spares
+        return node.meta.id in users and node.meta.id not in sending  # it has no traffic to lose
+
+    return all(map(is_ready, nodes)) and any(_is_valid(spares[each]) for each in sending)
 
 
 class Publisher:

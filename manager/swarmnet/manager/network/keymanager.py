@@ -14,6 +14,7 @@ import structlog
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.identity.node_status import absence_of
 from swarmnet.core.limits import (
     EPOCH_SECRET_BYTES,
     HEARTBEAT_PERIOD_S,
@@ -32,7 +33,12 @@ from swarmnet.manager.compat.derivations import set_derivation
 from swarmnet.manager.loops.loop import BATCH_BYTES, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.acks import Acknowledgements, is_up, up
-from swarmnet.manager.network.epoch_pair_keys import Publisher, first_table
+from swarmnet.manager.network.epoch_pair_keys import (
+    Publisher,
+    boot_key_users,
+    can_replace_boot_keys,
+    first_table,
+)
 from swarmnet.manager.network.steps import NetworkSteps
 
 log = structlog.get_logger()
@@ -123,7 +129,7 @@ def _rekey_if_left(transaction: Transaction, scope_id: str, now: float) -> bool:
 
 
 def _has_left(node: types.Node) -> bool:
-    return node.absence == types.ABSENCE_LEFT
+    return absence_of(node) == types.ABSENCE_LEFT
 
 
 def _deferred_for(transaction: Transaction, node: types.Node) -> list[str]:
@@ -287,7 +293,13 @@ class KeyManager:
                 has_silent=has_silent,
             )
             if step.scope is None:
-                self._acks.expect(scope_id, step.decisive if stepped == math.inf else None)
+                is_idle = scope.phase == rotation.STABLE and not scope.again_reason
+                users = boot_key_users(transaction, scope, nodes) if is_idle else set()
+                if users and can_replace_boot_keys(scope, nodes, users, self._acks):
+                    request_limited_rotation(transaction, (scope_id,), "forward secrecy", now)
+                    taken += 1
+                    continue
+                self._acks.expect(scope_id, step.decisive if stepped == math.inf and not users else None)
                 if not taken:
                     self._timers.note(scope, step.timers)
                 if (held := transaction.peek(store.ScopeSecrets, scope_id)) is not before:

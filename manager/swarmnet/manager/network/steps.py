@@ -13,20 +13,18 @@ from swarmnet.core import abilities
 from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import FailedPrecondition, one_line
+from swarmnet.core.identity.node_status import has_left
 from swarmnet.core.network import steps
-from swarmnet.core.network.datapath.layout import largest_mtu, smallest_mtu
 from swarmnet.core.network.encrypting import Stage, needs_esp, progress_word, stage_of
 from swarmnet.core.network.entitlement import View, holders
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.rotation import RETIRE, STABLE
+from swarmnet.core.network.mtu import fitting_mtus, smallest_mtu
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.network.acks import Acknowledgements, is_up
 
 log = structlog.get_logger()
 
-LEFT: Final = "it left the swarm"
-"""The message of a worker that has removed all its networks and left."""
 _LOOK_AGAIN_S: Final = 2.0
 """The period of looking at a waiting step. A worker that is off the network sends no report about it."""
 
@@ -49,13 +47,22 @@ class NetworkSteps:
         if network is None or not is_enabled(transaction, Feature.NETWORK_STEPS):
             return math.inf
         acks = self._acks.of(id_)
-        switched = [] if needs_esp(network) else [node for node, each in acks.items() if each.switched]
+        switched = [] if needs_esp(network) else _switched_by(transaction, id_, self._acks)
         if not (steps.is_changing(network) or switched):
             return math.inf
         up = {each.meta.id: each for each in nodes if is_up(each)}
         self._timers[id_] = timer = steps.observe(timer, network, up, acks, now)
         unsure = [each.meta.id for each in _unsure(transaction, network, self._acks)]
-        changed = steps.advance(network, up, acks, now, timer=timer, deadline_s=deadline_s, unsure=unsure)
+        changed = steps.advance(
+            network,
+            up,
+            acks,
+            now,
+            timer=timer,
+            deadline_s=deadline_s,
+            unsure=unsure,
+            is_switched=bool(switched),
+        )
         if changed is None:
             left_s = steps.grace_left_s(timer, now)
             return now + (left_s if 0 < left_s < _LOOK_AGAIN_S else _LOOK_AGAIN_S)
@@ -67,10 +74,15 @@ class NetworkSteps:
         return stored
 
 
+def _switched_by(view: View, network_id: str, acks: Acknowledgements) -> list[str]:
+    nodes = (view.peek(types.Node, each) for each in acks.inventories.switched_by(network_id))
+    return sorted(each.meta.id for each in nodes if each is not None and is_up(each))
+
+
 def _unsure(view: View, network: types.Network, acks: Acknowledgements) -> Iterator[types.Node]:
     """Yield the workers that may still have the network in plaintext, once it is being retired.
 
-    A worker that is down may still run tasks whose endpoints here were retired. So all workers count.
+    A worker may still run tasks whose endpoints here were retired, so not only the holders count.
     """
     if not network.HasField("encrypting") or network.encrypting.phase not in (RETIRE, STABLE):
         return
@@ -79,15 +91,9 @@ def _unsure(view: View, network: types.Network, acks: Acknowledgements) -> Itera
         view.ids(types.Node) if network.encrypting.phase == RETIRE else network.encrypting.missed_node_ids
     ):
         node = view.peek(types.Node, id_)
-        if node is None or node.role != types.ROLE_WORKER or not node.data_path_address:
+        if node is None or has_left(node):
             continue
-        if id_ in reports:
-            is_sure = reports[id_].step == network.step
-        elif node.state == types.NODE_STATE_DOWN:
-            is_sure = node.message == LEFT or seconds(node.meta.updated_at) < seconds(network.meta.created_at)
-        else:
-            is_sure = acks.has_reported(id_)
-        if not is_sure:
+        if reports[id_].step != network.step if id_ in reports else acks.inventories.may_have(node, network):
             yield node
 
 
@@ -122,32 +128,43 @@ def request_encryption(transaction: Transaction, network: types.Network, now: fl
     """Start encrypting a network unless that has begun. Raise FailedPrecondition if a node on it cannot."""
     if needs_esp(network):
         return
-    for node in sorted(holders(transaction, network.meta.id), key=lambda each: each.hostname):
-        _check_node(node, network)
+    nodes = holders(transaction, network.meta.id)
+    fits = fitting_mtus(network, nodes, encrypted=True)
+    # The narrowest first, so that the advice fits all.
+    for node in sorted(nodes, key=lambda each: (fits.get(each.meta.id, 0), each.hostname)):
+        _check_node(node, network, fits.get(node.meta.id))
+    if not nodes and network.mtu:
+        _check_mtu_fits_a_worker(transaction, network)
     steps.start_encrypting(network, now)
 
 
-def _check_node(node: types.Node, network: types.Network) -> None:
-    refused = f"cannot encrypt network {network.name}: node {node.hostname} is on it"
+def _check_mtu_fits_a_worker(transaction: Transaction, network: types.Network) -> None:
+    workers = (e for e in transaction.scan(types.Node) if e.role == types.ROLE_WORKER and not has_left(e))
+    if fits := [mtu for each in workers for mtu in fitting_mtus(network, [each], encrypted=True).values()]:
+        _check_mtu(network, max(fits), f"cannot encrypt network {network.name}: at best,")
+
+
+def _check_node(node: types.Node, network: types.Network, fits: int | None) -> None:
+    refused = f"cannot encrypt network {network.name}: node {node.hostname} is on it, and"
     if not (esp := abilities.of_node(node, Ability.ESP)).available:
         raise FailedPrecondition(
-            f"{refused}, and {one_line(esp.reason) or 'has no ESP'}",
+            f"{refused} {one_line(esp.reason) or 'has no ESP'}",
             hint=f"{one_line(esp.remedy) or 'Run `swarmnet doctor` on that host.'} Or move its tasks: "
             f"`swarmnet node update --availability drain {node.meta.id}`.",
         )
-    if not (underlay := node.capabilities.underlay_mtu):
-        return
-    fits = largest_mtu(
-        underlay, 6 if ":" in node.data_path_address else 4, encrypted=True, encap=node.data_path_udp
-    )
+    if fits is not None:
+        _check_mtu(network, fits, refused)
+
+
+def _check_mtu(network: types.Network, fits: int, refused: str) -> None:
     if fits < (least := smallest_mtu(each.cidr for each in network.subnets)):
         raise FailedPrecondition(
-            f"{refused}, and ESP would leave its tasks an MTU of {fits}, but they need {least}",
+            f"{refused} ESP would leave its tasks an MTU of {fits}, but they need {least}",
             hint="Raise the MTU of the interface that has its data-path address.",
         )
     if fits < network.mtu:
         raise FailedPrecondition(
-            f"{refused}, and ESP would leave its tasks an MTU of {fits}, but the network sets {network.mtu}",
+            f"{refused} ESP would leave its tasks an MTU of {fits}, but the network sets {network.mtu}",
             hint=f"First run `swarmnet network update --mtu 0 {network.name}` for an automatic MTU, or give "
             f"at most {fits}. If a stack file sets `mtu`, change it too.",
         )

@@ -14,6 +14,7 @@ from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_6
 from swarmnet.core.errors import AlreadyExists, InvalidArgument, NotLeader, SwarmnetError, Unavailable
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
@@ -167,6 +168,23 @@ async def test_a_silent_node_is_down_after_three_heartbeats(bench: Bench) -> Non
     assert bench.node(1).message == "no heartbeat for 15 s"
     assert bench.node(2).state == types.NODE_STATE_READY
     assert "marked down" in await fails(silent.ended(), Unavailable)
+
+
+async def test_down_node_keeps_the_networks_that_it_reported_or_was_sent_since(bench: Bench) -> None:
+    cluster_id = bench.store.state.cluster().meta.id
+    worker = bench.worker(1)
+    first = await worker.until(lambda a: True)
+    await bench.edit(types.Cluster, cluster_id, lambda cluster: setattr(cluster, "cluster_version", V0_6))
+    inventory = {"tag": first.inventory_tag, "namespaces": ["sn-left"]}
+    worker.say(keys=dispatcher.KeyReport(scopes=[{"scope": GOSSIP_SCOPE}], inventory=inventory))
+    await until(lambda: bench.service.acks.of(GOSSIP_SCOPE))
+    await bench.put(assigned("t1", "node-w1", "net-net"))
+    await worker.until(lambda a: len(a.networks) == 1)
+    await bench.change(lambda t: t.remove(bench.task("t1")))
+    bench.now += 16
+    await bench.edit(types.Node, "node-w3", lambda n: n.labels.update(wake="loop"))
+    await bench.until(lambda: bench.node(1).state == types.NODE_STATE_DOWN)
+    assert bench.node(1).last_networks.namespaces == ["sn-left", "sn-net-net"]
 
 
 async def test_leader_change_ends_sessions_with_the_reason(bench: Bench) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 
 from tests.unit import local_raft as local
-from tests.unit.manager.network.test_keymanager import NET, Swarm
+from tests.unit.manager.network.test_keymanager import NET, Swarm, task
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT, V0_2
 from swarmnet.core.network.keys.epoch_pair_keys import decode
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -63,6 +64,37 @@ def test_a_new_epoch_has_the_spare_key_or_else_the_former_one() -> None:
         report(swarm, "node-w1", {1: FIRST}, spare)
         swarm.ask(NET)
         assert published(swarm) == {1: {1: FIRST}, 2: {1: expected}}
+
+
+def send_with_boot_key(swarm, node_id, spare):
+    scope = dispatcher.ScopeReport(scope=NET, installed=[1], sending=1, spare_pair_key=spare)
+    swarm.acks.put(node_id, dispatcher.KeyReport(scopes=[scope]))
+
+
+def set_state(swarm, node_id, state):
+    local.edit(swarm.state, types.Node, node_id, lambda node: setattr(node, "state", state))
+
+
+def test_boot_keys_are_replaced_by_a_rotation_that_cuts_off_no_holder():
+    swarm = swarm_at(CURRENT)
+    local.put(swarm.state, task("other", "node-w2"))
+    send_with_boot_key(swarm, "node-w1", FIRST)
+    assert published(swarm) == {}
+    send_with_boot_key(swarm, "node-w2", SECOND)
+    set_state(swarm, "node-w2", types.NODE_STATE_DOWN)
+    assert published(swarm) == {}
+    set_state(swarm, "node-w2", types.NODE_STATE_READY)
+    assert published(swarm) == {2: {1: FIRST, 2: SECOND}}
+    assert (swarm.scope(NET).phase, swarm.scope(NET).again) == (types.ROTATION_PHASE_PREPARE, False)
+
+
+def test_holder_that_never_got_the_epoch_does_not_delay_forward_secrecy():
+    swarm = swarm_at(CURRENT)
+    local.put(swarm.state, task("other", "node-w2"))
+    set_state(swarm, "node-w2", types.NODE_STATE_DOWN)
+    assert published(swarm) == {}
+    send_with_boot_key(swarm, "node-w1", FIRST)
+    assert published(swarm) == {2: {1: FIRST}}
 
 
 def test_nothing_is_published_while_some_nodes_are_older() -> None:

@@ -10,10 +10,10 @@ from tests.unit.manager.network.steps_swarm import NET, Swarm
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_4
+from swarmnet.core.compat.wording import NODE_LEFT
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import ROTATION_DEADLINE_S
 from swarmnet.manager.network.mtu import NetworkMtus
-from swarmnet.manager.network.steps import LEFT
 
 BOTH = ("w1", "w2")
 
@@ -96,7 +96,7 @@ async def test_network_is_not_encrypted_while_a_worker_may_have_missed_it(swarm,
         local.remove(swarm.state, types.Node, "node-w2")
     elif end == "leaves":
         swarm.acks.forget("node-w2")
-        swarm.change_node("w2", message=LEFT)
+        swarm.change_node("w2", message=NODE_LEFT)
     else:
         swarm.acks.forget("node-w2")
         swarm.change_node("w2", state=types.NODE_STATE_READY)
@@ -120,6 +120,15 @@ async def test_request_changes_nothing_unless_every_node_can_encrypt(swarm, capa
     with pytest.raises(FailedPrecondition, match=message):
         await swarm.update(encrypted=True, mtu=mtu)
     assert swarm.state.index == before
+
+
+async def test_network_without_tasks_needs_an_mtu_that_fits_some_worker(swarm):
+    for each in BOTH:
+        local.report(swarm.state, each, types.TASK_STATE_SHUTDOWN)
+    with pytest.raises(FailedPrecondition, match="MTU of 1416, but the network sets 1450"):
+        await swarm.update(encrypted=True, mtu=1450)
+    swarm.change_node("w2", capabilities={"underlay_mtu": 9000})
+    assert (await swarm.update(encrypted=True, mtu=1450)).HasField("encrypting")
 
 
 async def test_request_needs_every_node_to_have_the_feature(swarm):

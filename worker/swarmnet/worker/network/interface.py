@@ -126,6 +126,8 @@ class NetworkAssignment:
     """The UDP port of unencrypted networks, including those that this node is not on."""
     has_steps: bool = False
     """True if the managers change a network's MTU in steps."""
+    inventory_tag: int = 0
+    """The managers' tag, which the report of this node's networks repeats."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,7 +75,6 @@ class Ack:
     """This and the following fields are for changes of the network (steps.py), and as in ScopeReport."""
     heard: frozenset[int] = frozenset()
     obstacle: str = ""
-    switched: bool = False
 
 
 FINAL_WAIT_S: Final = 60.0

@@ -41,6 +41,10 @@ class SwitchedNetworks:
         self.error = ""
         """The error of the last failed save. Each call of `admit` retries."""
 
+    def ids(self) -> list[str]:
+        """Return the ids of all recorded networks, assigned or not."""
+        return list(self._stages)
+
     async def admit(self, assignment: NetworkAssignment) -> NetworkAssignment:
         """Return the assignment with no network in an earlier stage than before, and record later ones."""
         raised = {}
