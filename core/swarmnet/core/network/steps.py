@@ -19,7 +19,7 @@ The nodes are the network's holders that are up. Unlike a rotation, no phase has
 would cut off its tasks.
 
 An MTU changes in two steps. While there are `former_mtus`, a node sends what all settings allow and accepts
-what any does (datapath/layout.py). They are dropped once every node has done so for the grace period, or at
+what any does (network/mtu.py). They are dropped once every node has done so for the grace period, or at
 the rotation's deadline.
 
 tests/sim/encrypting.pml is a model of this module.

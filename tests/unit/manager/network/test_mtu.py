@@ -12,9 +12,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_3, V0_4, V0_5
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.schema import new_state
-from swarmnet.core.store.state import Event
+from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.network.mtu import NetworkMtus
+from swarmnet.manager.network.steps import request_encryption
 from swarmnet.manager.orchestrator import allocator, scheduler
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
@@ -224,3 +225,18 @@ async def test_automatic_subnet_avoids_a_managers_address():
     local.edit(store.state, types.Node, "node-m2", lambda node: setattr(node, "address", "10.0.0.5:2377"))
     await api.CreateNetwork(control.CreateNetworkRequest(name="new"), NO_CONTEXT)
     assert (await api.GetNetwork(control.GetRequest(ref="new"), NO_CONTEXT)).subnets[0].cidr == "10.0.3.0/24"
+
+
+@pytest.mark.parametrize(
+    ("conditions", "fits"), [([], 1416), ([in_udp("w1")], 1408), ([in_udp("w1"), narrow(1400, "w1")], 1308)]
+)
+def test_refusal_to_encrypt_recommends_an_mtu_that_is_then_accepted(conditions, fits):
+    state = Swarm().state
+    report(state, "w1", esp=True)
+    report(state, "w2", esp=True, conditions=conditions)
+    network = types.Network(meta={"id": "net-net"}, mtu=1450)
+    with pytest.raises(FailedPrecondition, match=f"at most {fits}"):
+        request_encryption(Transaction(state), network, local.NOW)
+    network.mtu = fits
+    request_encryption(Transaction(state), network, local.NOW)
+    assert network.HasField("encrypting")

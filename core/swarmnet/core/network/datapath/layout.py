@@ -6,14 +6,6 @@ sandbox. The last interface may lead to the egress bridge in the host's namespac
 
 A network that is encrypted while it runs gets a second VXLAN device, `vx1`, and later loses the first. The
 name stays, because Linux 6.1 cannot rename a device that is up.
-
-An endpoint's MTU (`endpoint_mtu`) is chosen so that no tunnel packet is fragmented:
-
-    plain       IP 20 | UDP 8 | VXLAN 8 | Ethernet 14 | packet                               = packet + 50
-    encrypted   IP 20 | ESP 8 | IV 8 | UDP 8 | VXLAN 8 | Ethernet 14 | packet | padding | 2 | ICV 16
-                the ciphertext, with the 2 trailer bytes, is padded to a multiple of 4 (RFC 4303, 2.4)
-
-On an IPv6 underlay the IP header has 40 bytes. ESP in UDP (RFC 3948) adds 8 bytes before ESP.
 """
 
 from __future__ import annotations
@@ -21,24 +13,21 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from functools import lru_cache, partial
+from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from itertools import chain
 from typing import Final, NamedTuple
 
 from swarmnet.core.differences import Index
-from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.limits import MIN_TASK_MTU, MIN_TASK_MTU_V6
+from swarmnet.core.limits import MIN_TASK_MTU_V6
 from swarmnet.core.network.datapath.balancing import Balancer, ReturnPath, VirtualIp
 from swarmnet.core.network.datapath.desired import (
     FOREIGN_EGRESS,
     Desired,
     DesiredNetwork,
     DesiredSandbox,
-    Fallback,
     network_name,
     sandbox_name,
-    sends_in_udp,
     spare_name,
 )
 from swarmnet.core.network.datapath.egress import (
@@ -55,18 +44,12 @@ from swarmnet.core.network.datapath.ingress import port_filter, tunnel_filter
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.datapath.xfrm import Policy, PolicyId, Sa, SaCache, SaId, policies, shortcuts
 from swarmnet.core.network.endpoints import Endpoint, paired_ipv6
+from swarmnet.core.network.mtu import interface_mtus
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import subnet_of
 
 VXLAN: Final = "vx0"
 VXLAN_NAMES: Final = (VXLAN, "vx1")
-_IP_BYTES: Final = {4: 20, 6: 40}
-_VXLAN_BYTES: Final = 8 + 8 + 14
-_ESP_OUTSIDE_BYTES: Final = 8 + 8 + 16
-"""ESP header, IV and ICV."""
-_ESP_INSIDE_BYTES: Final = 8 + 8 + 14 + 2
-"""UDP, VXLAN and Ethernet headers, and ESP's pad length and next header."""
-_ESP_IN_UDP_BYTES: Final = 8
 _CACHED_ADDRESSES: Final = 1 << 14
 """The size of the cache of subnet checks on endpoint addresses."""
 
@@ -126,104 +109,6 @@ class Layout:
     balancers: dict[str, Balancer] = field(default_factory=dict)
     filters: dict[str, dict[str, bytes]] = field(default_factory=dict)
     """The ingress network's filters (ingress.py), by network and link."""
-
-
-def _overhead(ip_version: int, *, encrypted: bool, encap: bool) -> tuple[int, int, int]:
-    """Return a tunnel packet's extra bytes outside and inside its padded part, and the unit of padding."""
-    if not encrypted:
-        return _IP_BYTES[ip_version], _VXLAN_BYTES, 1
-    return _IP_BYTES[ip_version] + _ESP_OUTSIDE_BYTES + _ESP_IN_UDP_BYTES * encap, _ESP_INSIDE_BYTES, 4
-
-
-def largest_mtu(underlay_mtu: int, ip_version: int, *, encrypted: bool, encap: bool) -> int:
-    """Return the largest endpoint MTU that fits the underlay, however small it is."""
-    outside, inside, unit = _overhead(ip_version, encrypted=encrypted, encap=encap)
-    return (underlay_mtu - outside) // unit * unit - inside
-
-
-def smallest_mtu(subnets: Iterable[str]) -> int:
-    """Return the floor of the MTU of a network with these subnets."""
-    return MIN_TASK_MTU_V6 if any(":" in each for each in subnets) else MIN_TASK_MTU
-
-
-def deliverable_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> int:
-    """Return the largest endpoint MTU that fits this node's interface and its paths to a network's peers.
-
-    A path that cannot carry even the network's smallest MTU is ignored: no MTU would repair it.
-    """
-    encap, sending = desired.encap or bool(network.lanes), Fallback.SENDING
-    for peer in network.peers:
-        encap = encap or peer.encap or peer.fallback is sending
-    version = 6 if ":" in desired.address else 4
-    if paths := {each.path_mtu for each in network.peers if 0 < each.path_mtu < underlay_mtu}:
-        fit = partial(largest_mtu, ip_version=version, encrypted=network.encrypted)
-        least, chosen = smallest_mtu(network.subnets), sends_in_udp(desired, network)
-        underlay_mtu = min((each for each in paths if fit(each, encap=chosen) >= least), default=underlay_mtu)
-    return largest_mtu(underlay_mtu, version, encrypted=network.encrypted, encap=encap)
-
-
-def endpoint_mtu(
-    underlay_mtu: int, *, encrypted: bool, ip_version: int = 4, encap: bool = False, least: int = MIN_TASK_MTU
-) -> int:
-    """Return the largest endpoint MTU that fits the underlay. Raise FailedPrecondition if below `least`."""
-    mtu = largest_mtu(underlay_mtu, ip_version, encrypted=encrypted, encap=encap)
-    if mtu < least:
-        outside, inside, unit = _overhead(ip_version, encrypted=encrypted, encap=encap)
-        needed = outside - (least + inside) // -unit * unit
-        raise FailedPrecondition(
-            f"an underlay MTU of {underlay_mtu} bytes leaves {mtu} for containers, which need {least}",
-            hint=f"Raise the MTU of the interface that has the data-path address to {needed} or more.",
-        )
-    return mtu
-
-
-def mtu_refusal(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> str:
-    """Return why this node's interface is too small for a network, or "". No peer can cause a refusal."""
-    try:
-        largest = endpoint_mtu(
-            underlay_mtu,
-            encrypted=network.encrypted,
-            ip_version=ip_address(desired.address).version,
-            encap=desired.encap or bool(network.lanes),
-            least=smallest_mtu(network.subnets),
-        )
-    except FailedPrecondition as error:
-        return str(error)
-    if network.mtu <= largest:
-        return ""
-    return (
-        f"the network's MTU of {network.mtu} bytes does not fit: an underlay MTU of {underlay_mtu} "
-        f"leaves {largest} for containers\n"
-        "Raise the MTU of the interface that has the data-path address, or give the network "
-        f"--opt mtu={largest} or less. In a swarm, use `swarmnet network update --mtu BYTES NETWORK`."
-    )
-
-
-def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> int:
-    """Return the MTU of a network's endpoints on this node.
-
-    It is the configured one if that fits the interface, or else what all paths carry, down to the floor.
-    """
-    version, encap = ip_address(desired.address).version, sends_in_udp(desired, network)
-    largest = largest_mtu(underlay_mtu, version, encrypted=network.encrypted, encap=encap)
-    if 0 < network.mtu <= largest:
-        return network.mtu
-    fits = min(deliverable_mtu(desired, network, underlay_mtu), network.path_mtu or largest)
-    return max(smallest_mtu(network.subnets), fits)
-
-
-def interface_mtus(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> tuple[int, int]:
-    """Return the MTU of a network's interfaces on this node, and that of their routes if lower, or else 0.
-
-    The interfaces accept whatever another node may send. So they follow only the managers, who wait for all
-    nodes (steps.py), while the routes follow this node's own paths at once.
-    """
-    settings = network.agreed or ((network.mtu, network.path_mtu),)
-    forms = [replace(e, mtu=mtu, path_mtu=path_mtu) for e in network.forms() for mtu, path_mtu in settings]
-    sent = [network_mtu(desired, each, underlay_mtu) for each in forms]
-    alone = (network_mtu(desired, replace(each, peers=()), underlay_mtu) for each in forms)
-    accepted = max(alone if network.agreed else sent)
-    return accepted, min(sent) if min(sent) < accepted else 0
 
 
 def layout(desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
