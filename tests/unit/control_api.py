@@ -18,6 +18,7 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.schema import new_state
 from swarmnet.manager.control.context import Ask, ControlContext, OpenExec
 from swarmnet.manager.control.servicer import Control
+from swarmnet.manager.network.inventories import Inventories
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
@@ -148,7 +149,10 @@ def make_api(
         current_caller()
     except LookupError:
         set_caller(Caller("", CallerRole.CLIENT))
-    return Control(ControlContext(HERE, "192.0.2.11:2378", swarm, managers, waiting, ask, open_exec))
+    may_have = Inventories(swarm.state).may_have
+    return Control(
+        ControlContext(HERE, "192.0.2.11:2378", swarm, managers, waiting, ask, open_exec, may_have=may_have)
+    )
 
 
 def create_network(**fields: Any) -> Call:

@@ -175,6 +175,7 @@ class ActiveManager:
             self._security.key_exchange,
             partial(awaited_nodes, self.store.state, acks),
             self._dispatcher.has_reported,
+            acks.inventories.may_have,
         )
         issuer = Issuer(self.store, self.peers.addresses)
         return {

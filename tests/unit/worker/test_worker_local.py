@@ -80,6 +80,9 @@ class QuietKernel(Kernel):
     def admit_resolved(self, sandbox_id: str, name: str, addresses: object) -> None:
         return None
 
+    async def plaintext_senders(self, since=0):
+        return {}
+
     async def quota_drops(self) -> None:
         return None
 

@@ -28,6 +28,7 @@ from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.firewall.quota_drops import Counts, QuotaWatch
+from swarmnet.worker.network.overlay import plaintext_sinks
 from swarmnet.worker.network.paths.prober import Prober
 from swarmnet.worker.network.paths.sockets import ProbeSockets
 from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconciler
@@ -140,6 +141,7 @@ class Runtime:
         )
         self.agent = Agent(self.network, TaskReconciler(executors, sweep), self._report, external)
         self.quotas = QuotaWatch(datapath.quota_drops, partial(self.conditions.set, "quotas"))
+        self._plaintext_senders = datapath.plaintext_senders
         self.abilities = Abilities(datapath, self._changed, runs_tasks=not config.network_only)
         datapath.on_soft_limit, datapath.on_flush = self.agent.wake, self.agent.repair
         self._jobs: list[asyncio.Task[None]] = []
@@ -167,6 +169,7 @@ class Runtime:
             self.abilities.run(),
             self.quotas.run(),
             self.paths.run(),
+            plaintext_sinks.watch(self._plaintext_senders, partial(self.conditions.set, "plaintext")),
             firewall_watch.watch(self.agent.repair),
         )
         self._jobs = [asyncio.create_task(supervised(work)) for work in (*more, *own, self.underlay.run())]

@@ -335,7 +335,8 @@ def rm(session: Session, nodes: tuple[str, ...], force: bool) -> None:
 
     def remove(ref: str) -> str:
         request = control_pb2.RemoveNodeRequest(ref=host_ref(session, ref), force=force)
-        session.manager.RemoveNode(request)
+        for warning in session.manager.RemoveNode(request).warnings:
+            echo(f"Warning: {warning}", err=True)
         return ref
 
     act_on_each(nodes, remove)

@@ -9,6 +9,7 @@ from typing import Final, Literal, NamedTuple
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.nat_causes import NatCause, NatCauses, changed_address
+from swarmnet.core.network.stray_plaintext import STOP_TASKS
 
 _KINDS: Final = {n: name.removeprefix("CONDITION_KIND_").lower() for name, n in types.ConditionKind.items()}
 _EFFECTS: Final = {
@@ -123,28 +124,35 @@ def describe(
             message = f"ESP from {host} does not reach {peer}, and is sent in UDP port {ESP_IN_UDP_PORT}"
             fix = nat.fix if nat else f"To save CPU, allow IP protocol 50 from {host} to {peer}."
             return Advice("paths", f"{message}; {nat.reason}" if nat else message, "ok", fix)
-        case types.CONDITION_KIND_MTU_TOO_LARGE if condition.subject == "minimum":
-            where = f"the path from {host} to {peer}" if peer else f"the underlay of {host}"
-            message = f"{where} leaves {mtu} bytes for network {what}, below its minimum MTU"
-            return Advice("MTU", message, "warning", "Raise the underlay's MTU.")
         case types.CONDITION_KIND_MTU_TOO_LARGE:
-            fix = (
-                f"Raise the underlay's MTU, or run "
-                f"`swarmnet network update --mtu {shlex.quote(str(mtu))} {shlex.quote(what)}`. "
-                "With `--mtu 0`, the MTU follows the paths."
-            )
-            return Advice(
-                "MTU", f"the MTU of network {what} does not fit on {host}; {mtu} would", "warning", fix
-            )
+            return _mtu_too_large(condition, host, peer)
         case types.CONDITION_KIND_ROUTE_OVERLAP:
             message = (
                 f"network {what} overlaps {host}'s route to {condition.subject}, and hides it from tasks"
             )
             return Advice("subnets", message, "warning", "Create the network again with another --subnet.")
+        case types.CONDITION_KIND_PLAINTEXT:
+            message = f"{peer} sends plaintext of encrypted network {what} to {host}, which drops it"
+            fix = f"The sender is probably a removed node that missed the encryption. {STOP_TASKS}"
+            return Advice("plaintext", message, "problem", fix)
         case types.CONDITION_KIND_QUOTA:
             fix = "Make the task reuse its connections, or raise the limit: see Quotas in docs/underlay.md."
             return Advice("quotas", f"the {what} quota drops a task's packets on {host}", "warning", fix)
     return Advice("workers", f"{host} reports an unknown condition", "warning", "Upgrade this command.")
+
+
+def _mtu_too_large(condition: types.NodeCondition, host: str, peer: str) -> Advice:
+    what, mtu = subject_of(condition), condition.mtu
+    if condition.subject == "minimum":
+        where = f"the path from {host} to {peer}" if peer else f"the underlay of {host}"
+        message = f"{where} leaves {mtu} bytes for network {what}, below its minimum MTU"
+        return Advice("MTU", message, "warning", "Raise the underlay's MTU.")
+    fix = (
+        f"Raise the underlay's MTU, or run "
+        f"`swarmnet network update --mtu {shlex.quote(str(mtu))} {shlex.quote(what)}`. "
+        "With `--mtu 0`, the MTU follows the paths."
+    )
+    return Advice("MTU", f"the MTU of network {what} does not fit on {host}; {mtu} would", "warning", fix)
 
 
 def _blocked(

@@ -101,6 +101,8 @@ class ControlContext:
     """Returns the nodes that a network's encryption waits for."""
     has_reported: Callable[[str], bool] = lambda node_id: True
     """Reports whether a worker is connected and has reported its tasks."""
+    may_have: Callable[[types.Node, types.Network], bool] = lambda node, network: True
+    """Reports whether a worker may have a network on which it has no endpoint."""
 
 
 Created = TypeVar("Created", types.Config, types.Network, types.Secret, types.Service)

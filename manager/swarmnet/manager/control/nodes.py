@@ -19,6 +19,7 @@ from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.locking import lock_status
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.keymanager import rekey_without
+from swarmnet.manager.network.removal_warnings import plaintext_warnings
 from swarmnet.manager.server.identity import current_caller
 
 
@@ -107,7 +108,13 @@ class NodeHandlers(HandlerGroup):
             if removed.role == types.ROLE_MANAGER:
                 replace_endpoint_key(transaction, seconds(self._store.now()))
             transaction.remove(removed)
-            return control.RemoveNodeResponse(id=removed.meta.id)
+            is_connected = removed.state == types.NODE_STATE_READY and self._context.has_reported(
+                node.meta.id
+            )
+            warnings = plaintext_warnings(
+                self._store.state, removed, self._context.may_have, is_connected=is_connected
+            )
+            return control.RemoveNodeResponse(id=removed.meta.id, warnings=warnings)
 
         return await self._store.transact(decide)
 

@@ -154,6 +154,15 @@ def test_packets_decrypted_before_the_capture_are_not_plaintext(host: Host) -> N
     assert result.err.startswith("w2 decrypts before the capture")
 
 
+def test_verify_fails_while_another_host_sends_plaintext(host: Host) -> None:
+    answered = verified(probes("w2"), probes("w1"))
+    answered.nodes[0].plaintext_senders["192.0.2.3"] = 4
+    host.manager().answers["VerifyEncryption"] = [answered]
+    result = host.swarmnet("encryption", "verify", "net")
+    assert "192.0.2.3 w1 0 0 0 0 0 4 IN CLEAR" in " ".join(result.out.split())
+    assert (result.status, "To stop its tasks" in result.err) == (1, True)
+
+
 def test_verify_fails_if_a_node_does_not_respond(host: Host) -> None:
     host.manager().answers["VerifyEncryption"] = [verified(probes("w2"), None)]
     result = host.swarmnet("encryption", "verify", "--format", "{{.Verdict}}", "net")

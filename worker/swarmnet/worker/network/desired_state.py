@@ -52,6 +52,8 @@ def desired_networks(
                 agreed=((network.mtu, network.path_mtu), *former) if assignment.has_steps else (),
                 step=network.step,
                 lanes=tuple(network.lane_indices),
+                was_plain=network.encrypted and network.HasField("encrypted_at"),
+                name=network.name,
             )
         )
     return tuple(networks)

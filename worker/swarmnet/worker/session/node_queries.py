@@ -6,6 +6,7 @@ Only exec, volume removal and image management change anything on the node.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
@@ -23,6 +24,7 @@ from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import NODE_QUERY_TIMEOUT_S
 from swarmnet.core.network.keys.epochs import Role
+from swarmnet.core.network.stray_plaintext import Sender
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.worker.network.ipsec.probes import PeerProbes
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
@@ -45,6 +47,7 @@ class Kernel(Protocol):
     async def counters(self) -> dict[str, int]: ...
     async def tunnels(self) -> tuple[NetworkTunnels, ...]: ...
     async def probe(self, network_id: str) -> list[PeerProbes]: ...
+    async def plaintext_senders(self, since: float = ...) -> dict[Sender, int]: ...
     async def flows(self, question: FlowsQuestion) -> NodeFlows: ...
 
 
@@ -105,8 +108,7 @@ async def _dispatch(
         summed = question.encryption.summed
         reply.encryption.CopyFrom(_encryption(networks, counters, kernel.firewall, summed=summed))
     elif question.HasField("probe"):
-        probed = await kernel.probe(question.probe.network_id)
-        reply.probes.CopyFrom(encryption.NodeProbes(peers=[_probes(each) for each in probed]))
+        reply.probes.CopyFrom(await _verify(kernel, question.probe.network_id))
     elif question.HasField("flows"):
         reply.flows.CopyFrom(await kernel.flows(question.flows))
     elif question.HasField("exec"):
@@ -120,6 +122,17 @@ async def _dispatch(
     else:
         # Managers match this text.
         reply.error = "this node's swarmnet-worker does not know that question"
+
+
+async def _verify(kernel: Kernel, network_id: str) -> encryption.NodeProbes:
+    await kernel.plaintext_senders()  # so that the next reading covers only the time of the probes
+    began = time.monotonic()
+    probed = await kernel.probe(network_id)
+    senders = await kernel.plaintext_senders(began)
+    return encryption.NodeProbes(
+        peers=[_probes(each) for each in probed],
+        plaintext_senders={each.address: n for each, n in senders.items() if each.network_id == network_id},
+    )
 
 
 def _encryption(

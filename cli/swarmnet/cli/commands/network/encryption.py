@@ -16,6 +16,7 @@ from swarmnet.cli.output.printing import Listing, Row, echo, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.limits import ESP_IN_UDP_PORT
+from swarmnet.core.network.stray_plaintext import STOP_TASKS
 from swarmnet.core.network.tunnel_totals import sums_in
 
 _DROPPED_PLAINTEXT: Final = ("XfrmInNoPols", "XfrmInTmplMismatch", "XfrmOutPolBlock")
@@ -172,6 +173,8 @@ def verify(session: Session, network: str, format_: str) -> None:
     if any(row["Verdict"] == "not received" for row in rows):
         hint = f"Allow IP protocol 50 or UDP port {ESP_IN_UDP_PORT} between the hosts; see `swarmnet status`."
         echo(f"Some probes did not arrive. {hint}", err=True)
+    if senders := sorted({address for node in answer.nodes for address in node.plaintext_senders}):
+        echo(f"Plaintext arrives from {', '.join(senders)}, probably a removed node. {STOP_TASKS}", err=True)
     if unresponsive or not rows or any(row["Verdict"] != "encrypted" for row in rows):
         raise SystemExit(1)
 
@@ -243,6 +246,10 @@ def _pair_rows(answer: control_pb2.VerifyEncryptionResponse) -> Iterator[Row]:
     for (source, destination), sent in ends.items():
         received = ends.get((destination, source))
         yield _pair_row(names[source], sent.peer_hostname, sent, received)
+    for node in answer.nodes:
+        for address, packets in node.plaintext_senders.items():
+            arrived = encryption_pb2.PeerProbes(plaintext_in=packets)
+            yield _pair_row(address, node.hostname, encryption_pb2.PeerProbes(), arrived)
 
 
 def _pair_row(

@@ -151,11 +151,14 @@ class Deployment:
             if name in BUILT_IN and name not in known:
                 raise local_network_error(name)
         self._check_external("networks", known)
+        by_default = self._manager.GetCluster(control.GetClusterRequest()).cluster.encrypt_by_default
         for request in network_requests(self._plan):
             if (network := known.get(request.name)) is None:
                 yield _Step("create_network", request, f"Creating network {request.name}")
                 continue
-            self._warnings += compare_network(request, network, self._plan.name)
+            self._warnings += compare_network(
+                request, network, self._plan.name, encrypts_by_default=by_default
+            )
             if is_encrypted(request.options, by_default=False) and not network.encrypted:
                 check_leader_can_encrypt(self._manager)
                 update = control.UpdateNetworkRequest(ref=network.name, encrypted=True)

@@ -11,14 +11,18 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network import policy
 from swarmnet.core.network.encrypting import needs_esp
-from swarmnet.core.network.networks import build_network, has_open_egress, is_encrypted, lanes_of
+from swarmnet.core.network.networks import ENCRYPTED, build_network, has_open_egress, is_encrypted, lanes_of
 
 _PROTECTIONS: Final = {"internal": True, "open-egress": False}
 """The network settings that affect security, each with its safer value."""
 
 
 def compare_network(
-    request: control.CreateNetworkRequest, network: types.Network, stack: str
+    request: control.CreateNetworkRequest,
+    network: types.Network,
+    stack: str,
+    *,
+    encrypts_by_default: bool = False,
 ) -> Iterator[str]:
     """Yield a warning for each setting in which an existing network differs from its definition.
 
@@ -44,6 +48,11 @@ def compare_network(
                 f"Or run `swarmnet stack rm {shlex.quote(stack)}` first.",
             )
         yield f"{difference}; give it a new `name` to replace it"
+    if needs_esp(network) and ENCRYPTED not in request.options and not encrypts_by_default:
+        yield (
+            f"network {network.name} stays encrypted, but the file would create it unencrypted; "
+            'add `encrypted: "true"` to its `driver_opts`'
+        )
     if policy.OPTION not in request.options and (mode := policy.mode_of(network.options)) != policy.Mode.OFF:
         yield f"network {network.name} keeps its policy ({mode}), because the file sets none"
 

@@ -156,6 +156,7 @@ class DesiredNetwork:
     agreed      the (mtu, path_mtu) that any node may be using; empty if managers do not change them in steps
     step        the number to acknowledge once all this is in the kernel (steps.py)
     lanes       for each lane, the index that its SPIs have in place of the network's
+    was_plain   it was encrypted while it ran, and the managers know of no node that has missed that
     """
 
     id: str
@@ -176,6 +177,8 @@ class DesiredNetwork:
     agreed: tuple[tuple[int, int], ...] = ()
     step: int = 0
     lanes: tuple[int, ...] = ()
+    was_plain: bool = False
+    name: str = ""
 
     @property
     def is_preparing(self) -> bool:
@@ -212,11 +215,6 @@ class Desired:
 def needs_encap(desired: Desired, network: DesiredNetwork) -> bool:
     """Report whether this node or any peer on the network asks for ESP in UDP."""
     return desired.encap or any(peer.encap for peer in network.peers)
-
-
-def sends_in_udp(desired: Desired, network: DesiredNetwork) -> bool:
-    """Report whether an option puts some of the network's ESP in UDP, for which its MTU must leave room."""
-    return bool(network.lanes) or needs_encap(desired, network)
 
 
 def without_stale_peers(desired: Desired) -> Desired:

@@ -71,8 +71,12 @@ def headers(vni: int, node_index: int) -> bytes:
     return _HEAD.pack(0x08000000, vni << 8, GROUP_MAC, _SOURCE_PREFIX, node_index, ETHERTYPE)
 
 
+def is_probe_source(mac: str) -> bool:
+    return mac.startswith(_SOURCE_PREFIX.to_bytes(2).hex(":"))
+
+
 def overhead(*, ipv6: bool, encrypted: bool, in_udp: bool) -> int:
-    """Return the bytes that the kernel adds to a datagram, if ESP needs no padding (datapath/layout.py)."""
+    """Return the bytes that the kernel adds to a datagram, if ESP needs no padding (network/mtu.py)."""
     return (48 if ipv6 else 28) + (34 + 8 * in_udp if encrypted else 0)
 
 

@@ -7,6 +7,7 @@ blocks or enters a namespace is the work of a `Writer`, on its own thread. See d
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -27,6 +28,7 @@ from swarmnet.core.network.datapath.desired import (
     sandbox_name,
 )
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, OFFLOAD_GUARD
+from swarmnet.core.network.stray_plaintext import Sender
 from swarmnet.worker.network.datapath.writer import HostSetup, Writer
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.firewall.firewall_state import firewall_state
@@ -36,6 +38,7 @@ from swarmnet.worker.network.ipsec.probes import PeerProbes, exchange, peer_prob
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, counters
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.nat.host_ports import HostPorts
+from swarmnet.worker.network.overlay.plaintext_sinks import PlaintextSinks
 from swarmnet.worker.network.report import Report
 
 log = structlog.get_logger()
@@ -74,6 +77,7 @@ class Datapath:
         self._firewall_seen = ""
         self._gateway = EgressGateway(egress_subnets, partial(self._run, self._writer.read_host), run_dir)
         self._ports = HostPorts(run_dir / "ports.json", self._run)
+        self._sinks = PlaintextSinks()
         self._expiries: Expiries | None = None
         self.on_soft_limit: Callable[[], None] = lambda: None
         self.on_flush: Callable[[], None] = lambda: None
@@ -111,11 +115,15 @@ class Datapath:
         desired = replace(desired, sandboxes=tuple(map(self._without_foreign_parts, desired.sandboxes)))
         await self._gateway.update(desired, beside=self._guard)
         self._has_applied = True
-        report = await self._run(self._writer.apply, desired, self._host_setup())
+        report = await self._run(self._write, desired, self._host_setup())
         await self._gateway.exempt(report.egress, beside=self._guard)
         await self._ports.update(desired, report.egress, self._gateway)
         self.on_applied(desired)
         return replace(report, unpublished=self._ports.unpublished)
+
+    def _write(self, desired: Desired, host: HostSetup) -> Report:
+        self._sinks.follow(desired)
+        return self._writer.apply(desired, host)
 
     def _host_setup(self) -> HostSetup:
         return HostSetup(
@@ -188,6 +196,13 @@ class Datapath:
         """Return the kernel's counts of packets that quotas dropped, or None before the first `apply`."""
         return await self._run(self._writer.quota_drops)
 
+    async def plaintext_senders(self, since: float = math.inf) -> dict[Sender, int]:
+        """Return the hosts that keep sending plaintext on networks that were encrypted while they ran.
+
+        Each has a lower bound of its packets. After the monotonic time `since`, one packet is enough.
+        """
+        return await self._run(self._sinks.read, since)
+
     async def policy_counters(self) -> dict[str, dict[str, int]]:
         """Return the packet counts by verdict of each network that has a policy, by network ID."""
         return await self._run(self._writer.enforcer.counters)
@@ -233,6 +248,7 @@ class Datapath:
         `comes_back` keeps the record of used ESP keys, for a node that may rejoin with the same ID and keys.
         """
         self._has_applied = False
+        await self._run(self._sinks.close)
         failures = await self._run(self._writer.remove_all, comes_back=comes_back)
         await self._ports.remove(self._gateway)
         await self._run(self._writer.restore_sysctls)
@@ -252,6 +268,7 @@ class Datapath:
             self._expiries.close()
             self._expiries = None
         await self._ports.close()
+        await self._run(self._sinks.close)
         await self._run(self._writer.close)
         self._thread.shutdown()
 

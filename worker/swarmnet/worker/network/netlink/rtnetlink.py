@@ -64,6 +64,7 @@ _NO_STATISTICS: Final = u32(29, 8)
 """IFLA_EXT_MASK with RTEXT_FILTER_SKIP_STATS."""
 _CACHED_LINKS: Final = 1024
 _ENTRIES_MAX: Final = 1 << 17
+_SINK_ENTRIES_MAX, _SINK_MTU = 256, 576
 """The limit on static and learned forwarding entries: twice the addresses of a /16."""
 AGEING_S: Final = 1
 """The lifetime of the forwarding entries that a VXLAN device learns."""
@@ -220,6 +221,18 @@ def new_vxlan(
         _link_message(IFNAME=name, MTU=mtu, NET_NS_FD=namespace, LINKINFO=_info("vxlan", data)),
         CREATE | EXCL,
     )
+
+
+def new_vxlan_sink(name: str, namespace: int, *, vni: int, local: str, port: int) -> Message:
+    """Return the message that creates a VXLAN device that is up, and learns the senders of a few MACs.
+
+    It shares the socket of the plain devices. Its MTU, which limits only sending, turns off IPv6.
+    """
+    address = {"LOCAL" if family_of(local) == AF_INET else "LOCAL6": local}
+    data = _nested("IFLA_VXLAN_", ID=vni, **address, LEARNING=1, LIMIT=_SINK_ENTRIES_MAX, PORT=port)
+    info = _info("vxlan", data)
+    link = _link_message(up=True, IFNAME=name, MTU=_SINK_MTU, NET_NS_FD=namespace, LINKINFO=info)
+    return _message(NEW_LINK, link, CREATE | EXCL)
 
 
 def reset_ageing(index: int) -> Message:
