@@ -13,7 +13,7 @@ from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.dashboard.snapshot import Snapshot
 from swarmnet.cli.doctor.swarm_health import Swarm
-from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
+from swarmnet.core.compat.wording import TASK_RESTART_DELAY
 from swarmnet.core.text.timestamps import duration, stamp
 
 EPOCH: Final = 7
@@ -73,7 +73,7 @@ def crash(swarm: Snapshot, service: str, times: int, message: str) -> None:
         ended.append(attempt)
     assert isinstance(swarm.tasks, list)
     swarm.tasks.extend(ended)
-    task.state, task.message = types.TASK_STATE_PENDING, RESTART_DELAY_MESSAGE
+    task.state, task.message = types.TASK_STATE_PENDING, TASK_RESTART_DELAY
     next(each for each in swarm.swarm.services if each.service.spec.name == service).running -= 1
 
 

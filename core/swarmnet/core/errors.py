@@ -32,7 +32,17 @@ The message says what failed and why; `hint` says what the operator should do. N
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import ClassVar, Self
+
+
+class Cause(StrEnum):
+    """A stable code that narrows an error's reason. A new reason would lose its class in older clients."""
+
+    IMMUTABLE_FIELD = "IMMUTABLE_FIELD"
+    NOT_LOCKED = "NOT_LOCKED"
+    OLDER_MANAGER = "OLDER_MANAGER"
+    UNKNOWN_QUESTION = "UNKNOWN_QUESTION"
 
 
 class SwarmnetError(Exception):
@@ -48,6 +58,12 @@ class SwarmnetError(Exception):
         super().__init__(message)
         self.message = message
         self.hint = hint
+        self.details: dict[str, str] = {}
+
+    def with_details(self, /, **details: str) -> Self:
+        """Add facts for programs: a `cause`, or the `kind` and `ref` of a missing object."""
+        self.details.update(details)
+        return self
 
     def __str__(self) -> str:
         return f"{self.message}\n{self.hint}" if self.hint else self.message

@@ -23,6 +23,7 @@ RENEW: Final = "swarmnet-renew"
 _TRAILERS_BYTES: Final = 7500
 """gRPC clients accept 8 KiB of trailing metadata. Beyond that they report only a size error."""
 _SHORTENED_BYTES: Final = 1200
+_DETAIL_BYTES: Final = 255
 _PRINTABLE: Final = frozenset(range(0x20, 0x7F)) - {ord("%")}
 
 
@@ -49,9 +50,10 @@ def _fit_to_trailers(error: SwarmnetError) -> SwarmnetError:
     escaped = sum(1 if byte in _PRINTABLE else 3 for byte in error.message.encode())  # as `grpc-message`
     if escaped + len(encode(error)) * 4 // 3 <= _TRAILERS_BYTES:  # in base64
         return error
+    details = {key: value for key, value in error.details.items() if len(value.encode()) <= _DETAIL_BYTES}
     return BY_REASON.get(error.reason, SwarmnetError)(
         _elide_middle(error.message), hint=_elide_middle(error.hint)
-    )
+    ).with_details(**details)
 
 
 def _elide_middle(text: str) -> str:
@@ -63,7 +65,8 @@ def _elide_middle(text: str) -> str:
 
 def encode(error: SwarmnetError) -> bytes:
     """Encode an error as a google.rpc.Status."""
-    info = ErrorInfo(reason=error.reason, domain=DOMAIN, metadata={"hint": error.hint} if error.hint else {})
+    metadata = error.details | ({"hint": error.hint} if error.hint else {})
+    info = ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=metadata)
     status = Status(code=Code.Value(error.status), message=error.message)
     status.details.add().Pack(info)
     return bytes(status.SerializeToString())
@@ -77,7 +80,9 @@ def decode(raw: bytes) -> SwarmnetError | None:
         for detail in status.details:
             if detail.Unpack(info) and info.domain == DOMAIN:
                 kind = BY_REASON.get(info.reason, SwarmnetError)
-                return kind(status.message, hint=info.metadata.get("hint", ""))
+                details = dict(info.metadata)
+                hint = details.pop("hint", "")
+                return kind(status.message, hint=hint).with_details(**details)
     except DecodeError:
         return None
     return None

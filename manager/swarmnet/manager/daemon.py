@@ -16,9 +16,11 @@ import structlog
 from swarmnet.api.v1 import local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.backup import unseal
+from swarmnet.core.compat import wording
 from swarmnet.core.compat.version import CURRENT, cluster_version, describe_node, nodes_below
 from swarmnet.core.errors import (
     BadUnlockKey,
+    Cause,
     FailedPrecondition,
     InvalidArgument,
     NotAManager,
@@ -261,8 +263,8 @@ class Daemon:
         async with self._changing:
             if self._state != "locked":
                 raise FailedPrecondition(
-                    "swarm is not locked", hint="Run `swarmnet info` to see this node's state."
-                )
+                    wording.NOT_LOCKED, hint="Run `swarmnet info` to see this node's state."
+                ).with_details(cause=Cause.NOT_LOCKED)
             self._attempts.check()
             try:
                 await asyncio.to_thread(self._files.lock.unlock, unlock_key)

@@ -12,6 +12,7 @@ from swarmnet.cli.commands.service.logs import Printer, log_options, print_logs
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import DockerCommand
+from swarmnet.core.compat import wording
 from swarmnet.core.errors import NotFound, NotSupportedHere
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.text.plain import plain
@@ -35,7 +36,7 @@ def logs(session: Session, /, *, refs: tuple[str, ...], follow: bool, tail: str,
     try:
         print_logs(session, request, printer, follow=follow, tail=tail, since=since)
     except NotFound as error:
-        if not error.message.endswith(": "):
+        if not wording.ignored_log_refs(error):
             raise
         raise NotSupportedHere(
             "the managers run 0.1.0, which shows one service at a time",

@@ -22,7 +22,8 @@ from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.slots.nodes import is_restarting
 from swarmnet.core.orchestrator.task_display import task_name
-from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_running, is_wanted, waiting_message
+from swarmnet.core.orchestrator.task_reasons import reason_of
+from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_running, is_wanted
 
 _STABLE_S: Final = 1.0
 _Key: TypeAlias = tuple[str, int | str]
@@ -137,7 +138,7 @@ def _replacement(tasks: list[types.Task], cut_off: Collection[str]) -> tuple[_Mo
             return _Move.FAILED, f"its replacement failed: {failed[-1].message}"
     elif is_ended(new) or new.unreachable:
         return _Move.FAILED, f"its replacement does not run: {new.message}"
-    elif not is_placed(new) and new.message not in ("", waiting_message(new.after)):
+    elif not is_placed(new) and new.message and reason_of(new) != types.TASK_REASON_PREDECESSOR:
         if new.spec.stateful and local_volumes(new.spec):
             return _Move.DONE, "stays with its data, and is stopped until the node is active"
         return _Move.DONE, f"its replacement is pending: {new.message}"

@@ -13,8 +13,8 @@ from swarmnet.cli.dashboard.restarts import ENDED
 from swarmnet.cli.dashboard.snapshot import memoized
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.orchestrator.modes import mode_name
-from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
 from swarmnet.core.orchestrator.task_display import shown_state
+from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.text.plain import plain
 from swarmnet.core.text.timestamps import seconds
 
@@ -114,7 +114,8 @@ def _problem_tasks(tasks: Iterable[types.Task]) -> Mapping[str, list[types.Task]
         waiting = (
             task.state <= types.TASK_STATE_RUNNING
             and not task.after
-            and task.message not in ("", RESTART_DELAY_MESSAGE)
+            and task.message
+            and reason_of(task) != types.TASK_REASON_RESTART_DELAY
         )
         if failed or waiting or task.unreachable:
             affected[task.service_id].append(task)

@@ -21,6 +21,7 @@ from swarmnet.cli.docker_api.clients import Clients
 from swarmnet.cli.docker_api.gateway import CLIENTS, GATEWAY, Gateway, error_response, gateway_of
 from swarmnet.cli.docker_api.router import Router
 from swarmnet.cli.docker_api.tls import TlsProtocol
+from swarmnet.core.compat import wording
 from swarmnet.core.docker.http_errors import NO_PAGE, NOT_A_MANAGER, status_of, with_docker_commands
 from swarmnet.core.docker.read_only import denial_reason
 from swarmnet.core.docker.versions import NEWEST, split_path, version_error
@@ -91,7 +92,7 @@ def _error_message(request: web.Request, error: SwarmnetError) -> str:
         return NOT_A_MANAGER
     ref = request.match_info.get("ref")
     # otherwise an object in the body is missing
-    if isinstance(error, NotFound) and ref and ref in error.message:
+    if isinstance(error, NotFound) and ref and wording.is_missing(error, ref):
         resource = split_path(request.path)[1].split("/")[1].removesuffix("s")
         return f"{resource} {ref} not found"
     return with_docker_commands(str(error))

@@ -19,6 +19,7 @@ from swarmnet.cli.docker_api.gateway import (
     json_response,
     version_of,
 )
+from swarmnet.core.compat import wording
 from swarmnet.core.docker.blobs import registry_auth
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.http_errors import not_found, with_docker_commands
@@ -148,7 +149,7 @@ def _only_swarm_networks() -> Iterator[None]:
         yield
     except NotFound as error:
         for name in BUILT_IN:
-            if error.message == f"network {name} not found":
+            if wording.is_missing_network(error, name):
                 raise local_network_error(name) from None
         raise
 

@@ -18,6 +18,7 @@ from swarmnet.cli.output.durations import human_duration, until
 from swarmnet.cli.output.printing import first_few, pluralize
 from swarmnet.core import abilities
 from swarmnet.core.abilities import Ability
+from swarmnet.core.compat import wording
 from swarmnet.core.compat.version import describe_node, format_version, nodes_below, supported_version
 from swarmnet.core.identity.key_exchange import HYBRID, is_post_quantum
 from swarmnet.core.identity.node_status import is_refused
@@ -27,7 +28,6 @@ from swarmnet.core.network.encrypting import describe_unfinished, needs_esp
 from swarmnet.core.network.networks import OPEN_EGRESS, has_open_egress
 from swarmnet.core.orchestrator.departures import departure_word
 from swarmnet.core.orchestrator.task_display import (
-    NETWORK_INCOMPLETE,
     describe_left_behind,
     return_advice,
     task_name,
@@ -358,12 +358,17 @@ def _left_behind(swarm: Swarm) -> Iterator[Finding]:
 
 def _task_hints(swarm: Swarm) -> Iterator[Finding]:
     """Yield a problem if running tasks lack networking, and a hint if none listens on a published port."""
-    hints = [(view.service.spec.name, hint) for view in swarm.services for hint in view.hints]
-    if incomplete := [each for each in hints if each[1].startswith(NETWORK_INCOMPLETE)]:
+    incomplete: list[tuple[str, str]] = []
+    unserved: list[tuple[str, str]] = []
+    for view in swarm.services:
+        for hint in view.hints:
+            is_network = hint in view.network_hints or wording.is_network_hint(hint)
+            (incomplete if is_network else unserved).append((view.service.spec.name, hint))
+    if incomplete:
         name = shlex.quote(incomplete[0][0])
         fix = f"Run `swarmnet service ps {name}` to see the hosts. Their workers keep retrying."
         yield Finding("task networks", _first_hint(incomplete), "problem", fix)
-    if unserved := [each for each in hints if not each[1].startswith(NETWORK_INCOMPLETE)]:
+    if unserved:
         name = unserved[0][0]
         fix = (
             f"Run `swarmnet service ps {name}` to see the tasks, and `swarmnet service logs {name}` for "

@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from swarmnet.core import errors
+from swarmnet.core.compat import wording
 
 NO_PAGE: Final = "page not found"
 NOT_A_MANAGER: Final = (
@@ -27,11 +28,7 @@ _STATUS: Final = (
 """Any other error maps to 500. That includes a stale version: clients match `update out of sequence` and
 retry.
 """
-_STATUS_BY_MESSAGE: Final = {
-    "renaming services is not supported": 501,
-    "service mode change is not allowed": 501,
-    "swarm is not locked": 409,
-}
+_STATUS_BY_CAUSE: Final[dict[str, int]] = {errors.Cause.IMMUTABLE_FIELD: 501, errors.Cause.NOT_LOCKED: 409}
 """The errors for which the Docker engine's status differs from that of their class."""
 _BASIC_VERBS: Final = ("create", "inspect", "ls", "rm")
 _SHARED_COMMANDS: Final = {
@@ -53,8 +50,8 @@ _SWARMNET_ONLY: Final = re.compile(
 
 
 def status_of(error: errors.SwarmnetError) -> int:
-    if error.message in _STATUS_BY_MESSAGE:
-        return _STATUS_BY_MESSAGE[error.message]
+    if (cause := wording.cause_of(error)) in _STATUS_BY_CAUSE:
+        return _STATUS_BY_CAUSE[cause]
     return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
 
 
@@ -74,4 +71,4 @@ def _docker_command(found: re.Match[str]) -> str:
 
 def not_found(what: str, ref: str) -> errors.NotFound:
     """Build a NotFound error in Docker's wording, which clients distinguish from an unknown route."""
-    return errors.NotFound(f"{what} {ref} not found")
+    return errors.NotFound(f"{what} {ref} not found").with_details(kind=what, ref=ref)

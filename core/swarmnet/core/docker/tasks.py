@@ -12,12 +12,12 @@ from swarmnet.core.docker.objects import Document, enum_name, format_time, meta
 from swarmnet.core.docker.service_document import port_document, template_document
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.task_display import (
-    PULLING,
     desired_state,
     is_starting,
     published_on_node,
     task_name,
 )
+from swarmnet.core.orchestrator.task_reasons import reason_of
 
 _STATE: Final = "TASK_STATE_"
 _DOCKER_STATES: Final = (
@@ -72,7 +72,7 @@ def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: boo
     }
     if ports := published_on_node(task):
         status["PortStatus"] = {"Ports": [port_document(port) for port in ports]}
-    if state == "starting" or (state == "preparing" and task.message.startswith(PULLING)):
+    if state == "starting" or (state == "preparing" and reason_of(task) == types.TASK_REASON_PULLING):
         status["Message"] = task.message  # progress, which clients would show as a failure in Err
     elif task.message:
         status["Err"] = with_docker_commands(task.message)

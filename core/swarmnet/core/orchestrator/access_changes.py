@@ -7,12 +7,18 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat import wording
 from swarmnet.core.errors import NotAManager, NotSupportedHere, SwarmnetError
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.orchestrator import service_egress
 
 _MAX_LISTED: Final = 20
-_GAINS: Final = "gains"
+
+
+class Addition(str):
+    """A description that only lists rules that an update has added."""
+
+    __slots__ = ()
 
 
 def describe_service_changes(
@@ -28,7 +34,7 @@ def describe_service_changes(
     ]
     if (before := service_egress.mode_of(old)) is not (after := service_egress.mode_of(new)):
         changes.append(f"changes its egress policy from {before} to {after}")
-    return [f"service {new.name} {each}" for each in changes]
+    return [type(each)(wording.SERVICE_CHANGE.format(new.name, each)) for each in changes]
 
 
 def describe_network_changes(
@@ -37,11 +43,6 @@ def describe_network_changes(
     """Describe a change of the rules for a network's attached containers."""
     changes = _rule_changes("allow-from", map(policy.format_rule, old), map(policy.format_rule, new))
     return [f"network {name} {each}" for each in changes]
-
-
-def is_addition(message: str, service: str) -> bool:
-    """Report whether a message only lists rules that an update added to the service."""
-    return message.startswith(f"service {service} {_GAINS} ")
 
 
 def describe_unconfirmed(response: control.ConfirmPolicyResponse) -> list[str]:
@@ -64,9 +65,11 @@ def _rule_changes(
     kind: str, old: Iterable[str], new: Iterable[str], *, rollback: bool = False
 ) -> Iterator[str]:
     before, after = set(old), set(new)
-    for verb, rules in ("loses", before - after), ("regains" if rollback else _GAINS, after - before):
-        if rules:
-            yield f"{verb} the {kind} {_listed('rule', sorted(rules))}"
+    if lost := before - after:
+        yield f"loses the {kind} {_listed('rule', sorted(lost))}"
+    if gained := after - before:
+        rules = f"the {kind} {_listed('rule', sorted(gained))}"
+        yield f"regains {rules}" if rollback else Addition(f"{wording.GAINS} {rules}")
 
 
 def _port_changes(

@@ -9,8 +9,6 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import RESTART_DELAY_S
 from swarmnet.core.text.timestamps import seconds
 
-RESTART_DELAY_MESSAGE: Final = "waits for its restart delay"
-"""The status message of a replacement task during its restart delay."""
 _FAILED_STATES: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 
 

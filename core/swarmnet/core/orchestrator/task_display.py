@@ -4,19 +4,11 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable
-from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat import wording
 from swarmnet.core.orchestrator.modes import is_job
-
-PULLING: Final = "pulling image"
-"""The beginning of a preparing task's message while its node downloads the image."""
-NETWORK_INCOMPLETE: Final = "network setup is incomplete: "
-"""The beginning of a running task's hint while its worker cannot give it all of its networking."""
-_STARTING: Final = "not healthy yet"
-"""The beginning of a preparing task's message once its process runs. TaskState is ordered, and has no number
-between PREPARING and RUNNING.
-"""
+from swarmnet.core.orchestrator.task_reasons import reason_of
 
 
 def task_name(service: str, slot: int, node_id: str) -> str:
@@ -31,12 +23,12 @@ def state_name(state: types.TaskState.ValueType) -> str:
 
 def starting_message(check_output: str) -> str:
     """Return the message of a task whose process runs but has not passed its health check."""
-    return f"{_STARTING}: {check_output}" if check_output else _STARTING
+    return f"{wording.TASK_STARTING}: {check_output}" if check_output else wording.TASK_STARTING
 
 
 def is_starting(task: types.Task) -> bool:
     """Report whether the task's process runs but has not passed its health check."""
-    return task.state == types.TASK_STATE_PREPARING and task.message.startswith(_STARTING)
+    return task.state == types.TASK_STATE_PREPARING and reason_of(task) == types.TASK_REASON_STARTING
 
 
 def shown_state(task: types.Task) -> str:

@@ -9,7 +9,8 @@ from typing import Final, TypeVar
 import grpc
 import grpc.aio
 
-from swarmnet.core.errors import SwarmnetError, Unavailable
+from swarmnet.core.compat import wording
+from swarmnet.core.errors import Cause, SwarmnetError, Unavailable
 from swarmnet.core.grpc_channels import DIRECT, MANAGER_NAME
 from swarmnet.core.limits import MAX_ANSWER_BYTES
 from swarmnet.core.status import error_in
@@ -17,8 +18,6 @@ from swarmnet.host.aio.reachability import Port, probe_addresses
 from swarmnet.host.node.identity import Identity
 
 T = TypeVar("T")
-OLDER_RELEASE_ERROR: Final = "is of an earlier release, which cannot do this"
-"""Do not reword: managers recognize this text in the errors of workers, from 0.2.0 on."""
 CHANNEL_OPTIONS: Final = (
     DIRECT,
     ("grpc.keepalive_time_ms", 5_000),
@@ -88,9 +87,9 @@ def translate_rpc_error(error: grpc.aio.AioRpcError, address: str) -> SwarmnetEr
         return reported
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
         return Unavailable(
-            f"the manager at {address} {OLDER_RELEASE_ERROR}",
+            f"the manager at {address} {wording.OLDER_MANAGER}",
             hint="Upgrade all managers.",
-        )
+        ).with_details(cause=Cause.OLDER_MANAGER)
     return unreachable(address, f"{error.code().name.lower()}: {error.details()}")
 
 

@@ -20,6 +20,7 @@ from swarmnet.core.orchestrator.registries import repository_and_reference
 from swarmnet.host.registry import settings
 from swarmnet.host.registry.endpoint import Endpoint, chunks
 from swarmnet.host.registry.failures import Temporary
+from swarmnet.host.system import disk
 
 T = TypeVar("T")
 
@@ -197,7 +198,7 @@ def serve(job: Callable[[Repository], None], patience: Patience = _PULL) -> None
         say(f"{error.retry_after_s} {' '.join(str(error).split())}")
         sys.exit(os.EX_TEMPFAIL)
     except (OSError, ValueError, SwarmnetError) as error:
-        sys.exit(str(error))
+        disk.exit_with(error)
     except (KeyError, TypeError, AttributeError, RecursionError, MemoryError) as error:
         sys.exit(f"the registry's response is malformed: {error!r}")
 

@@ -14,6 +14,7 @@ from typing import Final
 from swarmnet.api.v1.types_pb2 import RegistryAuth
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import settings
+from swarmnet.host.system import disk
 from swarmnet.host.system.oom import remove_oom_protection
 
 _RESOLVE_TIMEOUT_S: Final = 8.0
@@ -95,7 +96,8 @@ async def run(
             raise down
         if status:
             reason = last if status > 0 else f"the download was killed by signal {-status}"
-            raise FailedPrecondition(reason[:_MAX_REASON_CHARS])
+            cause = disk.NoSpace() if status == disk.EXIT_FULL else None
+            raise FailedPrecondition(reason[:_MAX_REASON_CHARS]) from cause
         return last
     finally:
         with suppress(ProcessLookupError):

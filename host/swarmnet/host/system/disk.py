@@ -4,20 +4,40 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 import tempfile
 import time
 from pathlib import Path
 from statistics import median
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 _SYNCS: Final = 9
 _BLOCK: Final = bytes(4096)
 _KEPT_FREE_BYTES: Final = 1 << 30
+EXIT_FULL: Final = os.EX_CANTCREAT
+"""The exit status of a subprocess that has failed on a full disk."""
+
+
+class NoSpace(ValueError):
+    """The data does not fit on the disk."""
+
+
+def is_full(error: BaseException) -> bool:
+    """Report whether a full disk caused the error, or one that it was raised from."""
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return True
+    return isinstance(error, NoSpace) or (error.__cause__ is not None and is_full(error.__cause__))
+
+
+def exit_with(error: Exception) -> NoReturn:
+    """End a subprocess with the error on stderr, and with EXIT_FULL if a full disk caused it."""
+    sys.stderr.write(f"{error}\n")
+    sys.exit(EXIT_FULL if is_full(error) else 1)
 
 
 def describe_error(error: OSError, folder: Path) -> str:
     """Return the error's text, or advice to free space if the disk of `folder` is full."""
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+    if is_full(error):
         return f"the disk of {folder} is full: free some space"
     return str(error)
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import NoReturn, Protocol, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat import wording
 from swarmnet.core.errors import InvalidArgument, NotFound
 from swarmnet.core.identity import hosts
 from swarmnet.core.orchestrator.placement import Placement
@@ -42,19 +43,19 @@ def refs(given: Iterable[str], *, exact: bool) -> Iterable[str]:
 
 
 def network(reader: Reader, ref: str) -> types.Network:
-    return _find(reader, types.Network, ref) or _raise_not_found(f"network {ref} not found", "network ls")
+    return _find(reader, types.Network, ref) or _raise_not_found("network", ref)
 
 
 def config(reader: Reader, ref: str) -> types.Config:
-    return _find(reader, types.Config, ref) or _raise_not_found(f"no such config: {ref}", "config ls")
+    return _find(reader, types.Config, ref) or _raise_not_found("config", ref)
 
 
 def secret(reader: Reader, ref: str) -> types.Secret:
-    return _find(reader, types.Secret, ref) or _raise_not_found(f"no such secret: {ref}", "secret ls")
+    return _find(reader, types.Secret, ref) or _raise_not_found("secret", ref)
 
 
 def service(reader: Reader, ref: str) -> types.Service:
-    return _find(reader, types.Service, ref) or _raise_not_found(f"no such service: {ref}", "service ls")
+    return _find(reader, types.Service, ref) or _raise_not_found("service", ref)
 
 
 def node(reader: Reader, ref: str) -> types.Node:
@@ -73,7 +74,7 @@ def exact_node(reader: Reader, ref: str) -> types.Node:
 
 
 def _node(reader: Reader, ref: str, narrow: Callable[[list[types.Node]], list[types.Node]]) -> types.Node:
-    return _find(reader, types.Node, ref, narrow) or _raise_not_found(f"no such node: {ref}", "node ls")
+    return _find(reader, types.Node, ref, narrow) or _raise_not_found("node", ref)
 
 
 def task(state: State, ref: str) -> types.Task:
@@ -82,7 +83,7 @@ def task(state: State, ref: str) -> types.Task:
         return exact
     by_prefix = tasks_with_prefix(state, ref)
     found = _single_match(by_prefix or running_tasks(state, ref), ref, "ID prefix" if by_prefix else "name")
-    return found or _raise_not_found(f"no such task: {ref}", "service ps SERVICE")
+    return found or _raise_not_found("task", ref)
 
 
 def running_tasks(state: State, ref: str) -> list[types.Task]:
@@ -159,5 +160,7 @@ def _describe_match(match: T) -> str:
     return f"{match.meta.id} ({'manager' if match.role == types.ROLE_MANAGER else 'worker'})"
 
 
-def _raise_not_found(message: str, command: str) -> NoReturn:
-    raise NotFound(message, hint=f"Run `swarmnet {command}` to list them.")
+def _raise_not_found(kind: str, ref: str) -> NoReturn:
+    message = wording.NETWORK_NOT_FOUND.format(ref) if kind == "network" else f"no such {kind}: {ref}"
+    command = "service ps SERVICE" if kind == "task" else f"{kind} ls"
+    raise NotFound(message, hint=f"Run `swarmnet {command}` to list them.").with_details(kind=kind, ref=ref)

@@ -6,13 +6,15 @@ from functools import cached_property
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from swarmnet.core.compat import wording
+from swarmnet.core.errors import AlreadyExists, Cause, FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
-from swarmnet.core.orchestrator.access_changes import describe_service_changes
+from swarmnet.core.orchestrator.access_changes import Addition, describe_service_changes
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job, max_concurrent
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.orchestrator.slots import jobs, updates
+from swarmnet.core.orchestrator.task_reasons import NetworkHint
 from swarmnet.core.orchestrator.task_table import find_task, task_ids
 from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.calls import Call, call_of, check_same_call
@@ -167,7 +169,11 @@ class ServiceHandlers(HandlerGroup):
         warnings += data_warnings(service.spec, before)
         view = self._service_view(service)
         view.access_changes.extend(changes)
-        return control.UpdateServiceResponse(service=view, warnings=[*changes, *warnings])
+        return control.UpdateServiceResponse(
+            service=view,
+            warnings=[*changes, *warnings],
+            additions=[each for each in changes if isinstance(each, Addition)],
+        )
 
     async def RollbackService(self, request: control.GetRequest, context: object) -> control.ServiceView:
         changes: list[str] = []
@@ -243,7 +249,9 @@ class ServiceHandlers(HandlerGroup):
         view = _view(self._store.state, service)
         export_service(view.service)
         tasks = self._store.state.get_index(Placement).tasks_of(service.meta.id).values()
-        view.hints.extend(sorted({hint for task in tasks if (hint := self._context.hint(task))}))
+        hints = sorted({hint for task in tasks if (hint := self._context.hint(task))})
+        view.hints.extend(hints)
+        view.network_hints.extend(each for each in hints if isinstance(each, NetworkHint))
         view.waiting.extend(waiting_slots(self._store.state, service, seconds(self._store.now())))
         view.left_behind.extend(left_volumes(self._store.state, tasks))
         return view
@@ -340,15 +348,15 @@ def _apply_spec(service: types.Service, spec: types.ServiceSpec, now: float) -> 
 def _check_immutable_fields(service: types.Service, spec: types.ServiceSpec) -> None:
     if spec.name != service.spec.name:
         raise FailedPrecondition(
-            "renaming services is not supported",
+            wording.NO_RENAMING,
             hint="Create a service with the new name, then remove this one.",
-        )
+        ).with_details(cause=Cause.IMMUTABLE_FIELD)
     if spec.mesh != service.spec.mesh:
         raise FailedPrecondition("cannot change whether a service is the routing mesh service")
     if spec.mode != service.spec.mode:
         raise FailedPrecondition(
-            "service mode change is not allowed", hint="Create a new service with the desired mode."
-        )
+            wording.NO_MODE_CHANGE, hint="Create a new service with the desired mode."
+        ).with_details(cause=Cause.IMMUTABLE_FIELD)
 
 
 def _view(state: State, service: types.Service) -> control.ServiceView:

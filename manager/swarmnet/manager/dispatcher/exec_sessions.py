@@ -15,13 +15,11 @@ import grpc.aio
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
-from swarmnet.core.errors import FailedPrecondition, NotFound, NotSupportedHere, Unavailable
-from swarmnet.host.node.channel import OLDER_RELEASE_ERROR
+from swarmnet.core.compat import wording
+from swarmnet.core.errors import Cause, FailedPrecondition, NotFound, NotSupportedHere, Unavailable
 
 MessageT = TypeVar("MessageT", ExecInput, ExecOutput)
 _LAST: Final = frozenset({"exit_code", "error"})
-_UNKNOWN_QUESTION: Final = "this node's swarmnet-worker does not know that question"
-"""The error with which 0.1.0 workers answer an unknown question."""
 
 
 class AskNodes(Protocol):
@@ -61,9 +59,10 @@ class ExecSessions:
         try:
             question = dispatcher.Question(exec=dispatcher.ExecQuestion(session_id=id_, spec=spec))
             answer = (await self._ask([node_id], question))[node_id]
-            if answer.error == _UNKNOWN_QUESTION:
+            cause = answer.cause or wording.answer_cause(answer.error)
+            if cause == Cause.UNKNOWN_QUESTION:
                 raise NotSupportedHere("the task's node runs swarmnet-worker 0.1.0")
-            if OLDER_RELEASE_ERROR in answer.error:  # refers to the manager that the worker is connected to
+            if cause == Cause.OLDER_MANAGER:  # refers to the manager that the worker is connected to
                 message, _, hint = answer.error.partition("\n")
                 raise NotSupportedHere(message, hint=hint)
             if answer.error:

@@ -11,10 +11,17 @@ from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat import wording
+from swarmnet.core.orchestrator.task_reasons import NetworkHint
 from swarmnet.core.orchestrator.task_table import find_task
 from swarmnet.core.store.state import State
 
 _MAX_HINT_CHARS: Final = 300
+
+
+def _hint_of(status: dispatcher.TaskStatus) -> str:
+    hint = status.hint[:_MAX_HINT_CHARS]
+    return NetworkHint(hint) if status.network_incomplete or wording.is_network_hint(hint) else hint
 
 
 class Hints:
@@ -34,7 +41,7 @@ class Hints:
 
     def update(self, node_id: str, statuses: Iterable[dispatcher.TaskStatus]) -> None:
         known = self._hints.get(node_id, {})
-        hints = known | {each.task_id: each.hint[:_MAX_HINT_CHARS] for each in statuses if each.hint or known}
+        hints = known | {each.task_id: _hint_of(each) for each in statuses if each.hint or known}
         if hints := {id_: hint for id_, hint in hints.items() if hint and self._is_on_node(node_id, id_)}:
             self._hints[node_id] = hints
         else:

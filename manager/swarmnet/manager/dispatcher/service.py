@@ -36,6 +36,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.slots.nodes import SILENT, presence_of
+from swarmnet.core.orchestrator.task_reasons import set_task_message
 from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.orchestrator.tasks import is_ended
 from swarmnet.core.store.state import State, Transaction
@@ -406,6 +407,7 @@ class Statuses:
                     self._pending[status.task_id] = dispatcher.TaskStatus(
                         state=status.state,
                         message=_message_of(status),
+                        reason=status.reason,
                         exit_code=status.exit_code,
                         host_restarted=status.host_restarted and status.state == types.TASK_STATE_FAILED,
                         container_id=status.container_id
@@ -432,7 +434,7 @@ class Statuses:
             changed.state, changed.unreachable = status.state, False
             if status.host_restarted and task.service_id and is_enabled(transaction, Feature.HOST_RESTARTS):
                 changed.state, changed.host_restarted = types.TASK_STATE_SHUTDOWN, True
-            changed.message = _message_of(status)
+            set_task_message(changed, _message_of(status), status.reason)
             changed.exit_code = status.exit_code
             changed.container_id = status.container_id or task.container_id
             if is_external(task) and not is_ended(changed):

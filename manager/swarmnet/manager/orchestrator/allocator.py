@@ -8,8 +8,9 @@ from itertools import chain, islice
 from typing import cast
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat import wording
 from swarmnet.core.orchestrator.placement import Placement
-from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
+from swarmnet.core.orchestrator.task_reasons import set_task_message
 from swarmnet.core.orchestrator.tasks import is_attachment, is_ended, is_wanted, waiting_message
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import SERVICES_AT_ONCE, Batch
@@ -127,9 +128,10 @@ class _Pass:
         if problem:
             problems[task.spec_version] = problem
             changed.CopyFrom(task)
+            set_task_message(changed, problem)
         else:
             changed.state = types.TASK_STATE_PENDING
-        changed.message = problem or _pending_message(changed)
+            set_task_message(changed, *_pending_message(changed))
         return self._put(changed, task)
 
     def _attach(self, task: types.Task, network_id: str) -> str:
@@ -176,11 +178,13 @@ class _Pass:
         return True
 
 
-def _pending_message(task: types.Task) -> str:
+def _pending_message(task: types.Task) -> tuple[str, types.TaskReason.ValueType]:
     """Return the status message of an allocated task that waits for its predecessor or its restart delay."""
     if task.after:
-        return waiting_message(task.after)
-    return RESTART_DELAY_MESSAGE if task.HasField("not_before") else ""
+        return waiting_message(task.after), types.TASK_REASON_PREDECESSOR
+    if task.HasField("not_before"):
+        return wording.TASK_RESTART_DELAY, types.TASK_REASON_RESTART_DELAY
+    return "", types.TASK_REASON_UNSPECIFIED
 
 
 def _balanced_on(service: types.Service) -> set[str]:

@@ -20,6 +20,7 @@ from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.orchestrator.attached import is_external, owner_of
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.nodes import is_lost
+from swarmnet.core.orchestrator.task_reasons import set_task_message
 from swarmnet.core.orchestrator.task_table import put_task
 from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.store.state import State, Transaction
@@ -76,7 +77,7 @@ def resume(transaction: Transaction, lease: types.Task, node: types.Node, now: f
     changed, endpoint = transaction.edit(lease), transaction.edit(stored)
     changed.state = types.TASK_STATE_RUNNING if lease.HasField("started_at") else types.TASK_STATE_ASSIGNED
     changed.state_at.CopyFrom(stamp(now))
-    changed.message = ""
+    set_task_message(changed, "")
     endpoint.owner.CopyFrom(owner_of(changed))
     sign_endpoints(transaction, [endpoint])
     transaction.put(endpoint)

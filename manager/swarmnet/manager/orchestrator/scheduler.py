@@ -24,6 +24,7 @@ from swarmnet.core.orchestrator.slots.evictions import Room
 from swarmnet.core.orchestrator.slots.start_first import Predecessors, starts_first
 from swarmnet.core.orchestrator.slots.updates import proven_spec
 from swarmnet.core.orchestrator.task_names import endpoint_names
+from swarmnet.core.orchestrator.task_reasons import set_task_message
 from swarmnet.core.orchestrator.tasks import is_wanted, waiting_message
 from swarmnet.core.store.objects import copy_of
 from swarmnet.core.store.state import Event, Transaction
@@ -295,7 +296,8 @@ class _Pass:
         self._transaction.get(types.Node, node.meta.id)
         networks = [self._transaction.get(types.Network, each) for each in task.spec.networks]
         assigned = self._transaction.edit(task)
-        assigned.node_id, assigned.state, assigned.message = node.meta.id, types.TASK_STATE_ASSIGNED, ""
+        assigned.node_id, assigned.state = node.meta.id, types.TASK_STATE_ASSIGNED
+        set_task_message(assigned, "")
         assigned.state_at.CopyFrom(stamp(self.now))
         for interface, network in zip(assigned.attachments[:], networks, strict=False):
             if network is not None and not network.ingress:
@@ -332,7 +334,8 @@ class _Pass:
         if (before := known.find_blocker(task, would_fit)) is None:
             return False
         changed = self._transaction.edit(task)
-        changed.after, changed.message = before.meta.id, waiting_message(before.meta.id)
+        changed.after = before.meta.id
+        set_task_message(changed, waiting_message(before.meta.id), types.TASK_REASON_PREDECESSOR)
         self._transaction.put(changed)
         self._batch.add(changed)
         return True
@@ -374,7 +377,7 @@ class _Pass:
             if self._batch.full:
                 break
             changed = self._transaction.edit(task)
-            changed.message = reason
+            set_task_message(changed, reason)
             self._transaction.put(changed)
             self._batch.add(changed)
 

@@ -14,8 +14,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.output.progress import Screen
+from swarmnet.core.compat.wording import TASK_RESTART_DELAY
 from swarmnet.core.errors import Unavailable
-from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
 
 SERVICE_ID = "s" * 25
 UPDATED, REMOVED = control.WatchEvent.UPDATED, control.WatchEvent.REMOVED
@@ -226,7 +226,7 @@ def _crash_loop(times: int, *, runs: bool) -> Iterator[types.Task]:
         task = _task(f"t{number}", 1, types.TASK_STATE_NEW)
         steps = [
             (types.TASK_STATE_NEW, ""),
-            (types.TASK_STATE_PENDING, RESTART_DELAY_MESSAGE if number > 1 else ""),
+            (types.TASK_STATE_PENDING, TASK_RESTART_DELAY if number > 1 else ""),
             (types.TASK_STATE_ASSIGNED, ""),
         ]
         steps += [(types.TASK_STATE_RUNNING, "")] if runs else [(types.TASK_STATE_PREPARING, "")]

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
-from swarmnet.core.orchestrator.task_display import NETWORK_INCOMPLETE
+from swarmnet.core.compat import wording
 from swarmnet.core.orchestrator.tasks import waiting_message
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
@@ -263,6 +263,6 @@ def _task_status(
         )
     if not network_error or not _is_running(known):
         return known
-    hinted = TaskStatus(hint=NETWORK_INCOMPLETE + network_error)
+    hinted = TaskStatus(hint=wording.NETWORK_INCOMPLETE + network_error, network_incomplete=True)
     hinted.MergeFrom(known)
     return hinted

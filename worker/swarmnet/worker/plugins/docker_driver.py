@@ -20,6 +20,7 @@ from aiodocker import DockerError
 from aiohttp import ClientError, web
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat import foreign_wording
 from swarmnet.core.docker.networks import MIRROR_DRIVER, MIRROR_LABEL
 from swarmnet.core.errors import (
     DeadlineExceeded,
@@ -175,9 +176,9 @@ class NetworkDriver:
         except SwarmnetError as error:
             message = f"{error.message.removesuffix('.')}. {error.hint}" if error.hint else error.message
             if isinstance(error, Unavailable | DeadlineExceeded):
-                message = f"{NOT_READY}: {message}"
+                message = f"{NOT_READY}: {message} {foreign_wording.RETRY_TOKEN}"
             elif not isinstance(error, InvalidArgument | SwarmScoped):
-                message = f"{message.removesuffix('.')}. {WILL_RETRY}"
+                message = f"{message.removesuffix('.')}. {WILL_RETRY} {foreign_wording.RETRY_TOKEN}"
             self._restarts.wake()
             return {"Error" if name.startswith("Ipam") else "Err": message}
 

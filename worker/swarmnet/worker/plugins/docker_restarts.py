@@ -16,6 +16,7 @@ import structlog
 from aiodocker import Docker, DockerError
 from aiohttp import ClientError
 
+from swarmnet.core.compat import foreign_wording
 from swarmnet.worker.plugins.client import Document
 from swarmnet.worker.plugins.docker_networks import ipam_name
 
@@ -27,7 +28,6 @@ WILL_RETRY: Final = (
     "Then start the container again; one that ran before and has a restart policy starts by itself"
 )
 """The end of its other errors, unless the container's own options are the cause."""
-_LACKS_OWNER: Final = "cannot join network"
 _DELAYS_S: Final = (2.0, 5.0, 10.0, 20.0)
 """The pauses before each search. The engine records a failure only after its own retries and cleanup."""
 _LATER_S: Final = 30.0
@@ -84,7 +84,9 @@ class Restarts:
         mode = container["HostConfig"]["NetworkMode"]
         if not mode.startswith("container:"):
             return is_stranded(container, self._driver)
-        if not (_has_policy(container) and _LACKS_OWNER in container["State"]["Error"]):
+        if not (
+            _has_policy(container) and foreign_wording.docker_lacks_network_owner(container["State"]["Error"])
+        ):
             return False
         owner = await self._engine.containers.container(mode.removeprefix("container:")).show()
         return bool(owner["State"]["Running"] and mirrors & set(owner["NetworkSettings"]["Networks"]))
@@ -92,10 +94,8 @@ class Restarts:
 
 def is_stranded(container: Document, driver: str) -> bool:
     """Report whether an inspected container has a restart policy, and failed in or without the driver."""
-    signs = [NOT_READY, WILL_RETRY]
-    for name in (driver, ipam_name(driver)):
-        signs += f"{name}.sock", f'plugin "{name}" not found'
-    return _has_policy(container) and any(each in container["State"]["Error"] for each in signs)
+    error, plugins = container["State"]["Error"], (driver, ipam_name(driver))
+    return _has_policy(container) and foreign_wording.docker_failed_in_driver(error, plugins)
 
 
 def _has_policy(container: Document) -> bool:

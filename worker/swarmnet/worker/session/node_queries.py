@@ -21,7 +21,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1 import usage_pb2 as usage
 from swarmnet.api.v1 import volumes_pb2 as volumes
 from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
-from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.compat import wording
+from swarmnet.core.errors import Cause, SwarmnetError
 from swarmnet.core.limits import NODE_QUERY_TIMEOUT_S
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.core.network.stray_plaintext import Sender
@@ -90,7 +91,9 @@ async def answer(question: dispatcher.Question, kernel: Kernel, handlers: QueryH
             await _dispatch(question, reply, kernel, handlers)
     except TimeoutError:
         reply.error = f"this node could not answer within {NODE_QUERY_TIMEOUT_S:g} s"
-    except (SwarmnetError, OSError) as error:
+    except SwarmnetError as error:
+        reply.error, reply.cause = str(error), error.details.get("cause", "")
+    except OSError as error:
         reply.error = str(error)
     except Exception as error:  # without an answer, a command that ran would look as if it had not
         log.exception("failed to answer a node query", question=question.WhichOneof("question"))
@@ -120,8 +123,7 @@ async def _dispatch(
     elif (kind := question.WhichOneof("question") or "") in (known := handlers.by_kind()):
         getattr(reply, kind).CopyFrom(await known[kind](getattr(question, kind)))
     else:
-        # Managers match this text.
-        reply.error = "this node's swarmnet-worker does not know that question"
+        reply.error, reply.cause = wording.UNKNOWN_QUESTION, Cause.UNKNOWN_QUESTION
 
 
 async def _verify(kernel: Kernel, network_id: str) -> encryption.NodeProbes:

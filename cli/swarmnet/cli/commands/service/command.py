@@ -154,7 +154,7 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
     Example:
       swarmnet service update --image my-image:2 --update-order start-first web
     """
-    from swarmnet.core.orchestrator.access_changes import is_addition
+    from swarmnet.core.compat.wording import is_addition
 
     if given.pop("rollback"):
         if given["stateful"] is False or any(value not in (None, (), False) for value in given.values()):
@@ -166,7 +166,8 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
     changed = retry_on_conflict(lambda: session.manager.UpdateService(_update_request(session, name, given)))
     echo(name)
     view = changed.service
-    _warn(each for each in changed.warnings if not is_addition(each, view.service.spec.name))
+    additions = changed.additions or [e for e in changed.warnings if is_addition(e, view.service.spec.name)]
+    _warn(each for each in changed.warnings if each not in additions)
     if not detach:
         # A repeated command changes nothing, but must not report success before the first has taken effect.
         sets_policy = any(value for key, value in given.items() if key.startswith(("allow_", "egress_")))

@@ -10,8 +10,8 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client import convergence
 from swarmnet.client.convergence import Place, age_of, place_of
-from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
 from swarmnet.core.orchestrator.task_display import shown_state, state_name, task_name
+from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_running
 
 _LISTED_TASKS: Final = 20
@@ -134,4 +134,4 @@ def _failures(failed: Sequence[types.Task]) -> str:
 
 def _own_reason(task: types.Task) -> str:
     """Return the task's status message, or "" if the message only reports a restart delay."""
-    return "" if task.message == RESTART_DELAY_MESSAGE else task.message
+    return "" if reason_of(task) == types.TASK_REASON_RESTART_DELAY else task.message

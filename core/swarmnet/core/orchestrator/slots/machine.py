@@ -29,6 +29,7 @@ from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.slots.evictions import Room, is_evicted
 from swarmnet.core.orchestrator.slots.nodes import SILENT, Nodes, Presence, is_shutting_down, may_keep
 from swarmnet.core.orchestrator.slots.updates import Slot, is_paused, policy_of, proven_spec, task_template
+from swarmnet.core.orchestrator.task_reasons import set_task_message
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_running, is_wanted
 from swarmnet.core.store.objects import copy_of
 from swarmnet.core.text.timestamps import stamp
@@ -195,7 +196,8 @@ def _mark_unreachable(task: types.Task, node: types.Node, spec: types.ServiceSpe
     if task.unreachable and task.message == message:
         return []
     changed = copy_of(task)
-    changed.unreachable, changed.message = True, message
+    changed.unreachable = True
+    set_task_message(changed, message)
     return [changed]
 
 
@@ -413,9 +415,9 @@ def orphan(task: types.Task, node: types.Node | None, now: float) -> types.Task:
     changed.state, changed.unreachable = types.TASK_STATE_ORPHANED, False
     changed.state_at.CopyFrom(stamp(now))
     if node is None:
-        changed.message = "its node was removed"
+        set_task_message(changed, "its node was removed")
     else:
-        changed.message = (
-            f"node {node.hostname} {'was drained by force' if node.drained_by_force else 'is down'}"
+        set_task_message(
+            changed, f"node {node.hostname} {'was drained by force' if node.drained_by_force else 'is down'}"
         )
     return changed

@@ -92,7 +92,9 @@ class ExecutionHandlers(HandlerGroup):
             ids = ", ".join(task.meta.id for task in tasks[:5])
             raise InvalidArgument(f"task {ref} is ambiguous", hint=f"Use one of these IDs: {ids}.")
         if not tasks:
-            raise NotFound(f"no such running task: {ref}", hint="Run `swarmnet ps` to list tasks.")
+            raise NotFound(
+                f"no such running task: {ref}", hint="Run `swarmnet ps` to list tasks."
+            ).with_details(kind="task", ref=ref)
         return tasks[0]
 
 

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.task_display import NETWORK_INCOMPLETE, task_name
+from swarmnet.core.orchestrator.task_display import task_name
+from swarmnet.core.orchestrator.task_reasons import NetworkHint
 from swarmnet.manager.loops.slices import in_slices
 
 _MAX_LISTED: Final = 20
@@ -19,6 +20,6 @@ async def incomplete_tasks(
     lines = [
         f"{task_name(task.spec.name, task.slot, task.node_id)} on {hostname(task.node_id)}: {hint}"
         async for task in in_slices(tasks)
-        if (hint := hint_of(task)).startswith(NETWORK_INCOMPLETE)
+        if isinstance(hint := hint_of(task), NetworkHint)
     ]
     return sorted(lines)[:_MAX_LISTED]

@@ -80,7 +80,7 @@ class LogHandlers(HandlerGroup):
         if len(matches) != 1:
             raise NotFound(
                 f"no such task or service: {ref}", hint="Run `swarmnet service ls` to list services."
-            )
+            ).with_details(kind="service", ref=ref)
         return matches[0].meta.id
 
     def _tasks_of(self, refs: Sequence[str]) -> Sequence[types.Task]:

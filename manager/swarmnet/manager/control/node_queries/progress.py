@@ -10,7 +10,8 @@ from typing import Final
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import one_line
+from swarmnet.core.compat import wording
+from swarmnet.core.errors import Cause, one_line
 from swarmnet.core.ids import NO_SERVICE
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.rotation import STABLE
@@ -19,7 +20,6 @@ from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.state import State
 from swarmnet.manager.control.node_queries.expected_endpoints import ExpectedEndpoints, Lacks
 
-_UNKNOWN_QUESTION: Final = "does not know that question"
 _BEFORE_0_4: Final = "workers before 0.4.0 cannot confirm a change"
 _BEFORE_0_5: Final = "its assignment is applied, but workers before 0.5.0 cannot confirm endpoints and tasks"
 _DOWN: Final = "it is down"
@@ -56,7 +56,7 @@ class KernelProgress:
         node = self._state.get(types.Node, node_id)
         if not answer.error:
             reason = self._judge(node_id, answer)
-        elif _UNKNOWN_QUESTION in answer.error:
+        elif (answer.cause or wording.answer_cause(answer.error)) == Cause.UNKNOWN_QUESTION:
             reason = _BEFORE_0_4
         else:
             reason = _DOWN if node is not None and node.state == types.NODE_STATE_DOWN else answer.error

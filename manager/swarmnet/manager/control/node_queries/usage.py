@@ -65,6 +65,6 @@ def _of_service(state: State, ref: str) -> list[types.Task]:
     except NotFound:
         raise NotFound(
             f"no such running task or service: {ref}", hint="Run `swarmnet service ps SERVICE` to list tasks."
-        ) from None
+        ).with_details(kind="task", ref=ref) from None
     tasks = state.get_index(Placement).tasks_of(service_id).values()
     return [task for task in tasks if is_running(task)]

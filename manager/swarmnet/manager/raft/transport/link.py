@@ -30,8 +30,6 @@ _BATCH_BYTES: Final = 2 * 1024 * 1024
 _UNSENT_BYTES: Final = MAX_SNAPSHOT_BYTES + 64 * 1024 * 1024
 """The limit of unsent bytes to a peer: a whole snapshot and what is written meanwhile. Above it the
 connection is closed, and the peer catches up later."""
-_VERIFY_FAILED: Final = "certificate verify failed"
-"""The text in Python's ssl error when the peer's certificate comes from an unknown root CA."""
 
 LOCKED_ALERT: Final = bytes((21, 3, 3, 0, 2, 2, 49))
 """The reply of a locked manager to any connection: a fatal access_denied alert (RFC 8446, 5.1 and 6)."""
@@ -229,7 +227,7 @@ class Link:
 
     def _log_failure(self, reason: str) -> None:
         """Log a failed attempt. Warn once about a rejection, which means that this manager was removed."""
-        if (self._refused or _VERIFY_FAILED in reason) and not self._refusal_logged:
+        if (self._refused or self.absence is Absence.UNTRUSTED) and not self._refusal_logged:
             log.warning("refused by another manager", node=self.member.node_id, reason=reason)
             self._refusal_logged = True
         else:

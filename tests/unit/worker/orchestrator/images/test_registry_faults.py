@@ -25,6 +25,7 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import jobs, settings
 from swarmnet.host.registry.client import Repository
 from swarmnet.host.registry.failures import Temporary, retry_after
+from swarmnet.host.system import disk
 from swarmnet.worker.orchestrator.images import oci
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.images.pulling import Download
@@ -196,7 +197,9 @@ def test_an_hour_of_restarts_makes_few_pulls() -> None:
             backoff.record("app", b"", now, FailedPrecondition("denied"))
             pulls += 1
     assert 18 <= pulls <= 23
-    backoff.record("big", b"", now, FailedPrecondition("not enough disk space for the image"))
+    full = FailedPrecondition("any words")
+    full.__cause__ = disk.NoSpace()
+    backoff.record("big", b"", now, full)
     assert backoff.wait_s("big", b"", now) == backoff.wait_s("app", b"new login", now) == 0
 
 

@@ -10,6 +10,7 @@ from aiodocker import Docker, DockerError
 from aiodocker.containers import DockerContainer
 from aiohttp import ClientError, ClientResponse, ClientTimeout
 
+from swarmnet.core.compat import foreign_wording
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 
 _BAD_REQUEST: Final = 400
@@ -36,7 +37,7 @@ class Engine(Docker):
         except DockerError as error:
             if error.status == NO_ENGINE:
                 self.api_version = "auto"
-            if error.status != _BAD_REQUEST or "client version" not in error.message:
+            if error.status != _BAD_REQUEST or not foreign_wording.docker_refuses_api_version(error.message):
                 raise
         self.api_version = "auto"
         return await super()._do_query(path, method, **options)

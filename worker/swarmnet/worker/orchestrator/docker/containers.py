@@ -101,6 +101,8 @@ class Run:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     unhealthy: str = ""
     """The health check failure for which the task is being stopped."""
+    slow_stop: str = ""
+    """The task's message while the engine is slow to stop it."""
     container_id: str = ""
     stopping: bool = False
     forget: bool = False
@@ -488,7 +490,7 @@ class EngineContainers:
                 if health == "none":
                     return
                 if health == "starting" and run.status.state < _RUNNING:
-                    progress.update(starting_message(_check_output(state)))
+                    progress.update(starting_message(_check_output(state)), types.TASK_REASON_STARTING)
                 if health == "unhealthy" and not run.stopping:
                     run.unhealthy = f"unhealthy: {_check_output(state)}"
                     await run.container.stop()
@@ -559,7 +561,12 @@ class EngineContainers:
         if run.image is not None:
             run.image.cancel()
         await run.started.wait()
-        with self._report_if_slow(run, _STOPPING):
+
+        def report(text: str) -> None:
+            run.slow_stop = text
+            self._set_status(run, run.status.state)
+
+        with long_waits.report_if_slow(_STOPPING, report):
             while not run.ended.is_set():
                 try:
                     await run.container.stop()
@@ -626,14 +633,23 @@ class EngineContainers:
 
         return long_waits.report_if_slow(what, set_message)
 
-    def _set_status(self, run: Run, state: types.TaskState.ValueType, message: str = "") -> None:
+    def _set_status(
+        self,
+        run: Run,
+        state: types.TaskState.ValueType,
+        message: str = "",
+        reason: types.TaskReason.ValueType = types.TASK_REASON_UNSPECIFIED,
+    ) -> None:
         if run.ended.is_set():
             return
-        if run.status.message == _STOPPING:  # keep the message if the task turns healthy meanwhile
-            message = _STOPPING
+        if run.slow_stop:  # keep the message if the task turns healthy meanwhile
+            message, reason = run.slow_stop, types.TASK_REASON_UNSPECIFIED
         task_id = run.status.task_id
         self._publish(
-            run, TaskStatus(task_id=task_id, state=state, message=message, container_id=run.container_id)
+            run,
+            TaskStatus(
+                task_id=task_id, state=state, message=message, reason=reason, container_id=run.container_id
+            ),
         )
 
     def _publish(self, run: Run, status: TaskStatus) -> None:

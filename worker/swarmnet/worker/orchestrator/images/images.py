@@ -15,7 +15,6 @@ The image `host`, the host's own root file system, is always available.
 from __future__ import annotations
 
 import asyncio
-import errno
 import json
 import os
 import re
@@ -40,7 +39,6 @@ from swarmnet.host.registry import jobs
 from swarmnet.host.system import disk
 from swarmnet.host.system.files import sync_folder
 from swarmnet.worker.orchestrator.images import leftovers, merged, oci
-from swarmnet.worker.orchestrator.images.layers import NO_SPACE
 from swarmnet.worker.orchestrator.images.pulls import Pulls
 from swarmnet.worker.orchestrator.images.unpacked_images import UnpackedImages
 from swarmnet.worker.threads import Threads
@@ -194,7 +192,7 @@ class ImageStore:
                 try:
                     return await self._prepare(name, task_id, auth, progress)
                 except (FailedPrecondition, OSError) as error:
-                    if not _is_out_of_space(error):
+                    if not disk.is_full(error):
                         raise
                     await self._collect(blobs_before_s, everything=True)
                     if blobs_before_s and deletions == self._deletions:
@@ -223,7 +221,7 @@ class ImageStore:
             return await self._threads.run(_image, root, contents.config.get("config") or {})
         except _CORRUPT as error:
             hint = "Load it again with `swarmnet image load`."
-            if _is_out_of_space(error):
+            if disk.is_full(error):
                 hint = "Free some space on the node, or remove images with `swarmnet image rm`."
             elif "@" in folder.name:
                 hint = "Remove it with `swarmnet image rm` to pull it again."
@@ -421,11 +419,6 @@ class ImageStore:
 
 def _in_use(name: str) -> InUse:
     return InUse(f"image {name} is in use", hint="Remove its services first, or drain this node.")
-
-
-def _is_out_of_space(error: Exception) -> bool:
-    """Recognize a full disk by the error's text, which is all that a subprocess passes on."""
-    return any(each in str(error) for each in (NO_SPACE, *map(os.strerror, (errno.ENOSPC, errno.EDQUOT))))
 
 
 def _lookup(available: Mapping[str, Path], name: str) -> Path | None:

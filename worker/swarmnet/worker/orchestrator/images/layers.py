@@ -19,7 +19,6 @@ from swarmnet.worker.orchestrator.images.oci import resolve_in_root
 
 MAX_BYTES: Final = 64 << 30
 """The size limit of one unpacked image."""
-NO_SPACE: Final = "not enough disk space"
 _ENTRY_BYTES: Final = 4096
 """The size charged for each file, directory or link in addition to its content."""
 _WHITEOUT: Final = ".wh."
@@ -50,7 +49,7 @@ class DiskQuota:
             raise ValueError(f"{self._what} is larger than {self._max_bytes / (1 << 30):g} GiB")
         free_bytes, kept, _ = disk.room(self._folder)
         if needed + kept > free_bytes:
-            raise ValueError(f"{NO_SPACE} for {self._what}: {kept >> 20} MiB must stay free")
+            raise disk.NoSpace(f"not enough disk space for {self._what}: {kept >> 20} MiB must stay free")
 
 
 class Tree:

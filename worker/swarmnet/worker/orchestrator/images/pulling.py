@@ -20,7 +20,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from swarmnet.core.orchestrator.task_display import PULLING
 from swarmnet.host.registry.client import Repository, say, serve
 from swarmnet.host.system.libc import syncfs
 from swarmnet.worker.orchestrator.images import oci
@@ -116,7 +115,7 @@ class Download:
             self._report_at = now + _REPORT_S
             os.utime(self._layout)  # or the store would take the directory for abandoned
             received, total = sum(self._received.values()), sum(self._sizes.values())
-            say(f"{PULLING}: {received / 1e6:.1f}/{total / 1e6:.1f} MB")
+            say(f"received {received} {total}")
 
 
 if __name__ == "__main__":

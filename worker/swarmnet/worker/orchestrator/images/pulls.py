@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
-import os
 import random
 import shutil
 from collections.abc import Callable
@@ -13,11 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.api.v1.types_pb2 import RegistryAuth
+from swarmnet.core.compat import wording
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.orchestrator.image_names import pulled_folder_of
 from swarmnet.core.orchestrator.registries import registry_of
-from swarmnet.core.orchestrator.task_display import PULLING
 from swarmnet.host.registry import jobs, settings
+from swarmnet.host.system import disk
 from swarmnet.host.system.files import make_folder, sync_folder
 from swarmnet.worker.orchestrator.images.leftovers import BLOBS, temporary_folder
 from swarmnet.worker.orchestrator.single_flight import SingleFlight
@@ -28,7 +27,6 @@ _FIRST_PAUSE_S: Final = 2.0
 _MAX_PAUSE_S: Final = 300.0
 _MAX_WAIT_S: Final = 10.0
 """The longest pause that a task waits for. Otherwise it is rejected, so that another node can try."""
-_DISK_FULL: Final = ("not enough disk space", os.strerror(errno.ENOSPC))
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -59,7 +57,7 @@ class Backoff:
         if isinstance(error, jobs.RegistryDown):
             if asked_s := error.retry_after_s:
                 self._pauses[f"{registry_of(name)}/", auth] = _Pause(now + asked_s, asked_s, error.message)
-        elif any(each in error.message for each in _DISK_FULL):
+        elif disk.is_full(error):
             return  # the store makes room and tries again at once
         last_s = self._pauses.get((name, auth), _Pause()).length_s
         length_s = min(2 * last_s or _FIRST_PAUSE_S, _MAX_PAUSE_S)
@@ -82,15 +80,18 @@ class Pulls:
         try:
             await self._shared.make((name, auth), lambda: self._pull(name, auth))
         except (FailedPrecondition, ValueError) as error:
-            raise FailedPrecondition(f"cannot pull image {name.partition('@')[0]}: {error}") from None
+            raise FailedPrecondition(f"cannot pull image {name.partition('@')[0]}: {error}") from error
         finally:
             self._listeners.remove((name, progress))
 
     async def _pull(self, name: str, auth: bytes) -> None:
         def report(line: str) -> None:
-            for wanted, progress in self._listeners:
-                if wanted == name and line.startswith(PULLING):
-                    progress(line)
+            match line.split():
+                case ["received", received, total] if received.isdecimal() and total.isdecimal():
+                    text = f"{wording.TASK_PULLING}: {int(received) / 1e6:.1f}/{int(total) / 1e6:.1f} MB"
+                    for wanted, progress in self._listeners:
+                        if wanted == name:
+                            progress(text)
 
         pulled_folder_of(name, "")  # refuse an invalid name before it becomes part of a URL
         settings.sources_of(name)  # a forbidden registry needs no pause

@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
+from swarmnet.host.system import disk
 from swarmnet.host.system.files import sync_folder
 from swarmnet.host.system.oom import remove_oom_protection
 from swarmnet.worker.orchestrator.images.oci import Contents
@@ -139,4 +140,5 @@ async def _run(command: list[str]) -> None:
             await process.wait()
     if process.returncode:
         reason = errors.decode(errors="replace").strip()[-_MAX_REASON_CHARS:]
-        raise ValueError(reason or f"unpacking exited with status {process.returncode}")
+        kind = disk.NoSpace if process.returncode == disk.EXIT_FULL else ValueError
+        raise kind(reason or f"unpacking exited with status {process.returncode}")

@@ -21,6 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
+from swarmnet.host.system import disk
 from swarmnet.host.system.files import sync_folder
 from swarmnet.host.system.libc import CLONE_NEWNS, die_with_parent, syncfs
 from swarmnet.worker.orchestrator.images.layers import MAX_BYTES, Tree, decompressed
@@ -167,5 +168,5 @@ def run() -> NoReturn:
     except MemoryError:
         sys.exit("unpacking the image needs too much memory")
     except (OSError, ValueError) as error:
-        sys.exit(str(error))
+        disk.exit_with(error)
     sys.exit(0)

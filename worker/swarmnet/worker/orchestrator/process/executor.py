@@ -371,7 +371,8 @@ class Executor:
         with long_waits.report_if_slow(
             f"getting image {spec.image.partition('@')[0]} ready", progress.update
         ):
-            return await self._images.prepare(spec.image, spec.task_id, auth, progress.update)
+            pulling = partial(progress.update, reason=types.TASK_REASON_PULLING)
+            return await self._images.prepare(spec.image, spec.task_id, auth, pulling)
 
     def _start_shim(self, run: Run, spec: TaskSpec, image: Image) -> tuple[int, int]:
         """Start the shim and return the result of `ShimStarter.start`. Raise FailedPrecondition if the task
@@ -461,7 +462,7 @@ class Executor:
                     self._set_status(run, types.TASK_STATE_PREPARING)
         progress = long_waits.Progress(partial(self._set_progress, run))
         while status.state == "starting":
-            progress.update(starting_message(status.check_output))
+            progress.update(starting_message(status.check_output), types.TASK_REASON_STARTING)
             status = await self._poll_start(run, ready)
         if status.state == "running" and not run.ended.is_set():
             self._set_status(run, types.TASK_STATE_RUNNING)
@@ -550,12 +551,22 @@ class Executor:
         """Return a context manager that shows `what` in the task's status if the enclosed step is slow."""
         return long_waits.report_if_slow(what, partial(self._set_progress, run))
 
-    def _set_progress(self, run: Run, text: str) -> None:
+    def _set_progress(
+        self, run: Run, text: str, reason: types.TaskReason.ValueType = types.TASK_REASON_UNSPECIFIED
+    ) -> None:
         if run.status.state <= types.TASK_STATE_PREPARING:
-            self._set_status(run, types.TASK_STATE_PREPARING, text)
+            self._set_status(run, types.TASK_STATE_PREPARING, text, reason)
 
-    def _set_status(self, run: Run, state: types.TaskState.ValueType, message: str = "") -> None:
-        self._publish(run, TaskStatus(task_id=run.directory.task_id, state=state, message=message))
+    def _set_status(
+        self,
+        run: Run,
+        state: types.TaskState.ValueType,
+        message: str = "",
+        reason: types.TaskReason.ValueType = types.TASK_REASON_UNSPECIFIED,
+    ) -> None:
+        self._publish(
+            run, TaskStatus(task_id=run.directory.task_id, state=state, message=message, reason=reason)
+        )
 
     def _publish(self, run: Run, status: TaskStatus) -> None:
         run.status, state = status, types.TaskState.Name(status.state)

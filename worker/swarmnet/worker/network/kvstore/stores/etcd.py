@@ -14,6 +14,7 @@ import grpc.aio
 
 from swarmnet.api import etcd_pb2 as pb
 from swarmnet.api import etcd_pb2_grpc as rpc
+from swarmnet.core.compat import foreign_wording
 from swarmnet.core.errors import Unavailable
 from swarmnet.core.grpc_channels import DIRECT
 from swarmnet.host.aio.streams import preserve_status
@@ -50,9 +51,7 @@ _BROKEN: Final = (
     grpc.StatusCode.UNKNOWN,
 )
 """The codes after which a request may still have been applied, unless no connection was made."""
-_NOT_SENT: Final = "failed to connect to all addresses"
 _SWITCHING: Final = "switching to another server"
-_TOKEN_EXPIRED: Final = ("invalid auth token", "revision of auth store is old")
 
 
 class Etcd:
@@ -208,15 +207,15 @@ class Etcd:
     async def _convert_error(self, error: grpc.aio.AioRpcError, *, changes: bool = False) -> Exception:
         """Return the exception for a gRPC error, switching to the next server if the connection is broken."""
         code, details = error.code(), error.details() or ""
-        if "requested lease not found" in details:
+        if foreign_wording.etcd_lease_expired(details):
             return _LeaseExpired(details)
-        if any(each in details for each in _TOKEN_EXPIRED):
+        if foreign_wording.etcd_token_expired(details):
             self._token = ""
             return unreachable(str(self._address), details)
         if code in _BROKEN and len(self._address.servers) > 1:
             self._server_index += 1
             await self.close()
-        if changes and code in _BROKEN and _NOT_SENT not in details:
+        if changes and code in _BROKEN and not foreign_wording.grpc_never_connected(details):
             return outcome_unknown(str(self._address))
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             return timed_out(str(self._address), CALL_S)

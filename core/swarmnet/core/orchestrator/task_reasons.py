@@ -1,0 +1,23 @@
+"""The writer of a task's message and its reason code, and the reader of that code."""
+
+from __future__ import annotations
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat import wording
+
+
+class NetworkHint(str):
+    """The hint of a running task whose worker cannot give it all of its networking."""
+
+    __slots__ = ()
+
+
+def set_task_message(
+    task: types.Task, message: str, reason: types.TaskReason.ValueType = types.TASK_REASON_UNSPECIFIED
+) -> None:
+    task.message, task.reason = message, reason
+    task.message_crc = wording.message_crc(message) if reason else 0
+
+
+def reason_of(task: types.Task) -> types.TaskReason.ValueType:
+    return task.reason if task.reason and wording.has_current_codes(task) else wording.task_reason(task)
