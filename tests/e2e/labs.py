@@ -113,7 +113,10 @@ class PatientSwarm(Swarm):
     def ask(self, command):
         def attempt():
             result = run_cli(
-                tuple(shlex.split(command)), run_dir=run_dir(self.lab, self.manager), context="default"
+                tuple(shlex.split(command)),
+                run_dir=run_dir(self.lab, self.manager),
+                context="default",
+                error_codes="1",
             )
             return result.status, result.out + result.err if result.status else result.out
 

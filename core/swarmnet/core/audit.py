@@ -22,7 +22,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.rotation import NODE_DOWN
 from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.orchestrator.attached import task_view
-from swarmnet.core.store.events import CollectedEvents, Facts, Subject
+from swarmnet.core.store.events import TASK_ASSIGNED, CollectedEvents, Facts, Subject
 from swarmnet.core.store.state import Event, State, Written
 
 _KEY: Final = types.EVENT_TYPE_KEY
@@ -114,10 +114,10 @@ def _issued_to(state: State, scope_id: str) -> frozenset[str]:
 
 def _why_gained(change: Event | None, scope_id: str) -> str:
     if change is None:
-        return "task assigned"
+        return TASK_ASSIGNED
     if change.old is None:
         return "node joined"
-    return "node is a worker" if scope_id == GOSSIP_SCOPE else "task assigned"
+    return "node is a worker" if scope_id == GOSSIP_SCOPE else TASK_ASSIGNED
 
 
 def _why_lost(change: Event | None) -> tuple[str, str]:

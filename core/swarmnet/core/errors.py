@@ -39,7 +39,9 @@ from typing import ClassVar, Self
 class Cause(StrEnum):
     """A stable code that narrows an error's reason. A new reason would lose its class in older clients."""
 
+    ALREADY_MEMBER = "ALREADY_MEMBER"
     IMMUTABLE_FIELD = "IMMUTABLE_FIELD"
+    MEMBERSHIP_BUSY = "MEMBERSHIP_BUSY"
     NOT_LOCKED = "NOT_LOCKED"
     OLDER_MANAGER = "OLDER_MANAGER"
     UNKNOWN_QUESTION = "UNKNOWN_QUESTION"

@@ -409,7 +409,7 @@ class Daemon:
             raise FailedPrecondition(
                 "This node is already part of a swarm. Use `swarmnet swarm leave` to leave this swarm "
                 "and join another one."
-            )
+            ).with_details(cause=Cause.ALREADY_MEMBER)
 
     async def leave(self, *, force: bool) -> None:
         async with self._changing:

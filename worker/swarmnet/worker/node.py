@@ -20,6 +20,7 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion, NodeImages
 from swarmnet.core.errors import (
+    Cause,
     FailedPrecondition,
     NotFound,
     SwarmnetError,
@@ -239,7 +240,7 @@ class Worker:
             raise FailedPrecondition(
                 "This node is already part of a swarm. Use `swarmnet swarm leave` to leave this swarm "
                 "and join another one."
-            )
+            ).with_details(cause=Cause.ALREADY_MEMBER)
 
     def attach(self, request: local.AttachRequest) -> AsyncGenerator[local.AttachEvent]:
         """Run a command on an attachable network. Raise NotFound outside a swarm."""

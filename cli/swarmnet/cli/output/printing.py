@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import click
 
+from swarmnet.cli.output import error_codes
 from swarmnet.cli.output.formatting import LabelsText, escape_if_terminal, print_line, to_json, to_text
 from swarmnet.core.errors import InvalidArgument, NotFound, SwarmnetError
 from swarmnet.core.text.plain import plain
@@ -202,6 +203,7 @@ def exit_on_errors(errors: Sequence[SwarmnetError]) -> None:
 
 def print_error(error: SwarmnetError) -> None:
     echo(f"Error: {error}", err=True)
+    error_codes.print_code(error.details.get("cause") or error.status)
 
 
 def print_pairs(pairs: Iterable[tuple[str, object]], indent: str = "") -> None:

@@ -38,6 +38,7 @@ copy of its state directory.
 """
 EXEC: Final = "exec"
 CREDENTIALS_RENEW: Final = "credentials-renew"
+TASK_ASSIGNED: Final = "task assigned"
 _MANAGERS_REASONS: Final = frozenset(
     {
         *("scheduled", "requested", "swarm created", "swarm recovered", "network created", "network removed"),
@@ -261,7 +262,7 @@ def _source_of(facts: Facts) -> str:
         return node or dict(facts.attributes).get("address", "")
     if facts.reason in _MANAGERS_REASONS:
         return ""
-    return node if facts.action in ("withdraw", "fence") or facts.reason == "task assigned" else _ROTATIONS
+    return node if facts.action in ("withdraw", "fence") or facts.reason == TASK_ASSIGNED else _ROTATIONS
 
 
 def _category_of(facts: Facts) -> str:

@@ -14,7 +14,7 @@ from typing import Final
 
 import structlog
 
-from swarmnet.core.errors import FailedPrecondition, NotLeader, ResourceExhausted, SwarmnetError
+from swarmnet.core.errors import Cause, FailedPrecondition, NotLeader, ResourceExhausted, SwarmnetError
 from swarmnet.manager.raft.entries import CHANGE_BYTES, Entry, change_of
 from swarmnet.manager.raft.handover import Handover
 from swarmnet.manager.raft.library import Consensus
@@ -67,7 +67,9 @@ class Acceptance:
         check.
         """
         if any(change_of(entry) for entry in self._journal.after(self._raft.commit_index)):
-            return FailedPrecondition("another manager is joining or leaving", hint="Try again shortly.")
+            return FailedPrecondition(
+                "another manager is joining or leaving", hint="Try again shortly."
+            ).with_details(cause=Cause.MEMBERSHIP_BUSY)
         return None
 
     def _reserve_space(self, size_bytes: int, voters: Collection[str], now: float) -> SwarmnetError | None:

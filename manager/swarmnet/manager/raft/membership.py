@@ -15,7 +15,7 @@ from typing import Final
 import grpc.aio
 import structlog
 
-from swarmnet.core.errors import FailedPrecondition, SwarmnetError
+from swarmnet.core.errors import Cause, FailedPrecondition, SwarmnetError
 from swarmnet.host.aio.cancellation import discard_exception
 from swarmnet.manager.raft.engine import Engine
 from swarmnet.manager.raft.entries import Change
@@ -72,7 +72,7 @@ class Membership:
         except TimeoutError:
             raise FailedPrecondition(
                 "another manager is still joining or leaving", hint="Try again when it is done."
-            ) from None
+            ).with_details(cause=Cause.MEMBERSHIP_BUSY) from None
 
     async def _wait_committed(self, change: Change, committed: Answer) -> None:
         try:

@@ -11,6 +11,7 @@ import click
 from swarmnet.api.v1 import control_pb2, encryption_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output import error_codes
 from swarmnet.cli.output.durations import ago
 from swarmnet.cli.output.printing import Listing, Row, echo, table_format_option
 from swarmnet.cli.parsing import names
@@ -176,6 +177,8 @@ def verify(session: Session, network: str, format_: str) -> None:
     if senders := sorted({address for node in answer.nodes for address in node.plaintext_senders}):
         echo(f"Plaintext arrives from {', '.join(senders)}, probably a removed node. {STOP_TASKS}", err=True)
     if unresponsive or not rows or any(row["Verdict"] != "encrypted" for row in rows):
+        if (unresponsive or rows) and all(row["Plaintext"] == "0" for row in rows):
+            error_codes.print_code(error_codes.PROBES_MISSED)
         raise SystemExit(1)
 
 

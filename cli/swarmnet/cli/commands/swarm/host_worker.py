@@ -12,7 +12,7 @@ from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.cli.connection.daemons import Daemon, find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo
-from swarmnet.core.errors import FailedPrecondition, SwarmnetError
+from swarmnet.core.errors import Cause, FailedPrecondition, SwarmnetError
 from swarmnet.core.limits import BOOTSTRAP_PORT
 from swarmnet.core.text import hostport
 
@@ -42,7 +42,7 @@ def find_idle_worker(session: Session, alternative: str) -> Daemon:
             "cannot use --with-worker: this host's worker is already part of a swarm",
             hint=f"To keep it there, {alternative}. Otherwise run `swarmnet swarm leave --worker` first, "
             "which stops its tasks.",
-        )
+        ).with_details(cause=Cause.ALREADY_MEMBER)
     return worker
 
 

@@ -11,9 +11,10 @@ from typing import Any, Final
 
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.demo.screen import Screen
-from swarmnet.cli.lab.demo.timeouts import Outcome, outlast_timeouts
+from swarmnet.cli.lab.demo.timeouts import Outcome, outlast_timeouts, with_codes
 from swarmnet.cli.lab.demo.wire import Target
 from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S, RUN_DIR, Host
+from swarmnet.cli.output.error_codes import without_codes
 from swarmnet.core.ids import SHORT_ID_LENGTH
 
 _PAUSE_S: Final = 0.05
@@ -77,14 +78,14 @@ class Stage:
         def attempt() -> Outcome:
             self.screen.command(where, shown_as or argv)
             try:
-                result = self.lab.run(where, argv.split(), timeout_s=COMMAND_TIMEOUT_S)
+                result = self.lab.run(where, with_codes(argv), timeout_s=COMMAND_TIMEOUT_S)
             except subprocess.TimeoutExpired as late:
                 output = "".join(each.decode(errors="replace") for each in (late.stdout, late.stderr) if each)
                 self.screen.output(output.replace(secret, "…") if secret else output)
                 raise _timed_out(shown_as or argv, where) from None
             output = result.stdout + result.stderr
             if not quiet or result.returncode != expect:
-                self.screen.output(output.replace(secret, "…") if secret else output)
+                self.screen.output(without_codes(output.replace(secret, "…") if secret else output))
             return result.returncode, output
 
         status, output = outlast_timeouts(attempt)
@@ -101,14 +102,14 @@ class Stage:
         def attempt() -> Outcome:
             self.screen.command(where, argv)
             with self.lab.popen(
-                where, argv.split(), stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+                where, with_codes(argv), stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
             ) as process:
                 try:
                     _, errors = process.communicate(timeout=COMMAND_TIMEOUT_S)
                 except subprocess.TimeoutExpired:
                     process.kill()
                     raise _timed_out(argv, where) from None
-            self.screen.output(errors)
+            self.screen.output(without_codes(errors))
             return process.returncode, errors
 
         status, _ = outlast_timeouts(attempt)
@@ -118,7 +119,7 @@ class Stage:
         """Run a command without displaying it, and return its stdout. Raise CheckFailed if it fails."""
 
         def attempt() -> Outcome:
-            result = self.lab.run(self.manager, argv.split())
+            result = self.lab.run(self.manager, with_codes(argv))
             return result.returncode, result.stderr if result.returncode else result.stdout
 
         status, output = outlast_timeouts(attempt)

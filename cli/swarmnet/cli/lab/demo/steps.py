@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import time
 from collections.abc import Callable, Sequence
@@ -19,7 +20,10 @@ NETWORK: Final = "my-multi-host-network"
 _FETCH: Final = (
     "import sys,urllib.request as r;print(r.urlopen('http://'+sys.argv[1],timeout=10).read().decode())"
 )
-_CONNECT: Final = "import socket,sys;socket.create_connection((sys.argv[1],80),1)"
+_CONNECT: Final = (
+    "import socket,sys;s=socket.socket();s.settimeout(1);sys.exit(s.connect_ex((sys.argv[1],80)))"
+)
+"""Exits with the connection's errno, which is EAGAIN after a timeout."""
 _PINGS_PER_S: Final = 200
 _REPLIES: Final = 20
 """Number of pings that must be answered before a rotation, and again after it."""
@@ -251,7 +255,7 @@ def deny_by_default(stage: Stage, facts: Facts) -> None:
     command, flows = f"swarmnet network flows {NETWORK}", [""]
 
     def is_denied() -> bool:
-        if "timed out" not in stage.in_task(outsider, connect).stderr:
+        if stage.in_task(outsider, connect).returncode != errno.EAGAIN:
             return False
         flows[0] = stage.ask(command)  # a stall also causes a timeout, but no denied flow
         return _count_denied(flows[0]) > 0

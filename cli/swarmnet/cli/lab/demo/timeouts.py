@@ -1,31 +1,28 @@
 """Repetition of commands that ran into one of swarmnet's own timeouts.
 
 Daemons give up on a call after a few seconds, and managers that miss heartbeats elect a new leader. On a busy
-machine both happen without a fault. All errors have exit status 1, so only their text tells them apart.
+machine both happen without a fault. A stall can also outlast the captures of `encryption verify`.
 """
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable
 from typing import Final
 
 from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S
+from swarmnet.cli.output import error_codes
+from swarmnet.core.errors import AlreadyExists, Cause, Conflict, DeadlineExceeded, OutcomeUnknown, Unavailable
 
 Outcome = tuple[int, str]
-"""A command's exit status and output."""
+"""A command's exit status and output, including its error codes."""
 
-_TEMPORARY: Final = re.compile(
-    r"Try again|Retry|[Tt]ry another manager|Connect to another manager"
-    r"|does not have a leader|is not the leader"
-    r"|may or may not|may have taken effect|may still (be made|take effect)"
-    r"|did not (answer|end) within|Timeout was reached|cannot reach a manager"
-)
-_PROBES_MISSED: Final = re.compile(r"not (sent|received|seen)$|did not respond", re.MULTILINE)
-"""Output of `encryption verify` after a stall has outlasted the nodes' captures, which last a few seconds."""
-_PLAINTEXT: Final = re.compile(r"IN CLEAR$", re.MULTILINE)
-_ALREADY_DONE: Final = re.compile(r"already (exists|part of a swarm)")
+_TEMPORARY: Final = {
+    *(each.status for each in (Unavailable, DeadlineExceeded, OutcomeUnknown, Conflict)),
+    Cause.MEMBERSHIP_BUSY,
+    error_codes.PROBES_MISSED,
+}
+_ALREADY_DONE: Final = {AlreadyExists.status, Cause.ALREADY_MEMBER}
 _PAUSE_S: Final = 0.5
 
 
@@ -37,13 +34,14 @@ def outlast_timeouts(attempt: Callable[[], Outcome]) -> Outcome:
     """
     deadline = time.monotonic() + COMMAND_TIMEOUT_S
     status, output = attempt()
-    while status and _is_timeout(output) and time.monotonic() < deadline:
+    while status and error_codes.codes_in(output) & _TEMPORARY and time.monotonic() < deadline:
         time.sleep(_PAUSE_S)
         status, output = attempt()
-        if status and _ALREADY_DONE.search(output):
+        if status and error_codes.codes_in(output) & _ALREADY_DONE:
             return 0, ""
-    return status, output
+    return status, error_codes.without_codes(output)
 
 
-def _is_timeout(output: str) -> bool:
-    return not _PLAINTEXT.search(output) and bool(_TEMPORARY.search(output) or _PROBES_MISSED.search(output))
+def with_codes(command: str) -> list[str]:
+    """Return the words of a command line that also prints its error codes."""
+    return ["env", f"{error_codes.VARIABLE}=1", *command.split()]
