@@ -18,18 +18,19 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.client.channels import blocking_channel
 from swarmnet.client.control import A, BidiStream, Control, Q, Rpc, Stream
 from swarmnet.client.failures import (
     Closed,
     RpcFailure,
     TimedOut,
+    call_error,
     check_request_size,
-    manager_error,
     no_manager,
     translate_error,
     unreachable,
 )
-from swarmnet.client.nearest import first_reachable
+from swarmnet.client.nearest import rotate_to_reachable
 from swarmnet.client.old_managers import asks_for_stateful, check_stateful_supported
 from swarmnet.client.tries import (
     TIMEOUT_S,
@@ -331,11 +332,8 @@ class _ByAddress:
         self._renewer = renewer
 
     def open(self) -> grpc.Channel:
-        from swarmnet.client.managers import blocking_channel
-
         if len(self._addresses) > 1 and not any(each.startswith("unix:") for each in self._addresses):
-            found, _ = first_reachable(self._addresses)
-            self._addresses.rotate(-self._addresses.index(found or self._addresses[0]))
+            rotate_to_reachable(self._addresses)
         identity = None if self._renewer is None else self._renewer.identity
         channel = blocking_channel(self._addresses[0], identity)
         is_ready = _is_ready(channel)
@@ -349,9 +347,7 @@ class _ByAddress:
 
     def explain(self, error: grpc.RpcError) -> SwarmnetError:
         failure = cast("RpcFailure", error)  # every error of a call also implements grpc.Call
-        if failure.code().name == "DEADLINE_EXCEEDED":
-            return manager_error(failure) or TimedOut()
-        return translate_error(failure)
+        return call_error(failure, self._addresses[0]) or translate_error(failure)
 
 
 def _is_ready(channel: grpc.Channel) -> bool | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from swarmnet.core.errors import (
     InvalidArgument,
@@ -16,6 +16,9 @@ from swarmnet.core.limits import PIPELINE_CALL_BYTES
 
 if TYPE_CHECKING:
     from swarmnet.client.identity import Identity
+
+_E = TypeVar("_E", bound=Unavailable)
+_NEW_CREDENTIALS: Final = "Run `swarmnet swarm credentials create DIR` on a manager to create new files."
 
 
 class NotSent(Unavailable):
@@ -63,14 +66,15 @@ def unreachable(address: str, refused: Identity | None = None) -> NotSent:
         from swarmnet.client.lockout import diagnose
 
         if why := diagnose(refused, address):
-            return LockedOut(
-                f"this client is locked out of the manager at {address}: {why}",
-                hint="Run `swarmnet swarm credentials create DIR` on a manager, and use the new files.",
-            )
+            return _locked_out(LockedOut, address, why)
     return NotSent(
         f"cannot connect to the manager at {address}",
         hint="Check that it is running, and that the client certificate is from this swarm and not expired.",
     )
+
+
+def _locked_out(kind: type[_E], address: str, why: str) -> _E:
+    return kind(f"this client is locked out of the manager at {address}: {why}", hint=_NEW_CREDENTIALS)
 
 
 class RpcFailure(Protocol):
@@ -93,6 +97,31 @@ def translate_error(ended: RpcFailure) -> SwarmnetError:
     if (error := manager_error(ended)) is not None:
         return error
     return Unavailable(f"{ended.code().name}: {ended.details()}", hint="Retry, or try another manager.")
+
+
+def call_error(ended: RpcFailure, address: str, identity: Identity | None = None) -> SwarmnetError | None:
+    """Return the daemon's own error, or that of a timeout or failed connection; None for any other status.
+
+    With `identity`, block to see if its certificate is why the connection failed.
+    """
+    if (error := manager_error(ended)) is not None:
+        return error
+    if ended.code().name == "DEADLINE_EXCEEDED":
+        return TimedOut(
+            f"{address} did not answer in time",
+            hint="The request may still take effect. Check the result before retrying.",
+        )
+    if ended.code().name != "UNAVAILABLE":
+        return None
+    hint = "Try again. If it keeps failing, check that the daemon is running and reachable."
+    if identity is not None:
+        from swarmnet.client.lockout import diagnose
+
+        if why := diagnose(identity, address):
+            return _locked_out(Unavailable, address, why)  # LockedOut would promise that nothing was sent
+        if identity.trusts_several_roots:  # the manager may have dropped either, which TLS does not tell
+            hint += f" If it is, a root rotation may have outdated this certificate. {_NEW_CREDENTIALS}"
+    return Unavailable(f"the connection to {address} failed: {ended.details()}", hint=hint)
 
 
 # Names from earlier releases, kept for compatibility.

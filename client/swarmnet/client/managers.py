@@ -10,29 +10,17 @@ from typing import Final
 import grpc
 import grpc.aio
 
+from swarmnet.client.channels import asyncio_channel, blocking_channel
 from swarmnet.client.failures import no_manager, unreachable
 from swarmnet.client.identity import Identity
 from swarmnet.client.pipe import Pipe
 from swarmnet.client.renewal import Renewer
-from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.grpc_channels import DIRECT
-from swarmnet.core.limits import MAX_ANSWER_BYTES
 from swarmnet.host.aio.reachability import probe_addresses
 
 __all__ = ["Identity", "Managers", "blocking_channel"]
 
 _CONNECT_S: Final = 2.0
 _GRACE_S: Final = 10.0
-_OPTIONS: Final = (
-    DIRECT,
-    ("grpc.keepalive_time_ms", 5_000),
-    ("grpc.keepalive_timeout_ms", 3_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),
-    ("grpc.http2.max_pings_without_data", 0),  # no limit: a watch may be idle for a long time
-    ("grpc.max_receive_message_length", MAX_ANSWER_BYTES),
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.ssl_target_name_override", "swarmnet-manager"),
-)
 
 
 class _Connection:
@@ -144,7 +132,7 @@ class Managers:
     async def _connect(self) -> _Connection:
         address = await self._next_reachable()
         identity = self._identity if self._renewer is None else self._renewer.reload()
-        channel = _channel(address, identity)
+        channel = asyncio_channel(address, identity)
         try:
             async with asyncio.timeout(_CONNECT_S):
                 await _wait_ready(channel)
@@ -178,33 +166,6 @@ class Managers:
             self._connection = connecting.result()
         else:
             self._select_next()
-
-
-def _credentials(address: str, identity: Identity | None) -> grpc.ChannelCredentials | None:
-    """Return TLS credentials, or None for a Unix socket. Raise InvalidArgument if `identity` is missing."""
-    if address.startswith("unix:"):
-        return None
-    if identity is None:
-        raise InvalidArgument(
-            f"no client certificate for {address}",
-            hint="Run `swarmnet swarm credentials create DIR` on a manager to create one.",
-        )
-    return grpc.ssl_channel_credentials(
-        identity.root_pem, identity.key_pem.reveal(), identity.certificate_pem
-    )
-
-
-def blocking_channel(address: str, identity: Identity | None) -> grpc.Channel:
-    """Return a blocking channel to a manager. Raise InvalidArgument if a TCP address has no identity."""
-    if (credentials := _credentials(address, identity)) is None:
-        return grpc.insecure_channel(address, _OPTIONS)
-    return grpc.secure_channel(address, credentials, _OPTIONS)
-
-
-def _channel(address: str, identity: Identity | None) -> grpc.aio.Channel:
-    if (credentials := _credentials(address, identity)) is None:
-        return grpc.aio.insecure_channel(address, _OPTIONS)
-    return grpc.aio.secure_channel(address, credentials, _OPTIONS)
 
 
 async def _wait_ready(channel: grpc.aio.Channel) -> None:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import queue
 import socket
 import threading
+from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text import hostport
 
+_Address = TypeVar("_Address")
+"""An address, or an object whose `str` is one."""
 _STAGGER_S: Final = 0.25
 _CONNECT_TIMEOUT_S: Final = 3.0
 
@@ -25,7 +28,7 @@ def first_reachable(addresses: Iterable[str]) -> tuple[str, str]:
     results: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()
 
     def probe(address: str) -> None:
-        results.put((address, _connect_error(address)))
+        results.put((address, describe(error) if (error := connect_error(address)) else ""))
 
     pending, reason = 0, ""
     for address in addresses:
@@ -43,15 +46,38 @@ def first_reachable(addresses: Iterable[str]) -> tuple[str, str]:
     return "", reason
 
 
-def _connect_error(address: str) -> str:
-    """Try a TCP connection to the address. Return the error text, or an empty string on success."""
+def rotate_to_reachable(addresses: deque[_Address]) -> OSError | None:
+    """Rotate the first address that accepts a connection to the front. If none does, return why."""
+    texts = [str(each) for each in addresses]
+    if len(texts) == 1:
+        return connect_error(texts[0])
+    found, why = first_reachable(texts)
+    if not found:
+        return OSError(why)
+    addresses.rotate(-texts.index(found))
+    return None
+
+
+def connect_error(address: str) -> OSError | None:
+    """Try to connect to host:port or unix:PATH. Return the error, or None on success."""
     try:
-        socket.create_connection(hostport.split(address, 0), _CONNECT_TIMEOUT_S).close()
+        if not address.startswith("unix:"):
+            socket.create_connection(hostport.split(address, 0), _CONNECT_TIMEOUT_S).close()
+        elif hasattr(socket, "AF_UNIX"):
+            with socket.socket(socket.AF_UNIX) as sock:
+                sock.connect(address.removeprefix("unix:").removeprefix("//"))
+        else:
+            return OSError("this system has no Unix sockets; name a manager with -H HOST:2377")
     except InvalidArgument as error:
-        return error.message
+        return OSError(error.message)
     except OSError as error:
-        return (error.strerror or str(error) or type(error).__name__).lower()
-    return ""
+        return error
+    return None
+
+
+def describe(error: OSError) -> str:
+    """Return the cause of a failed connection as a phrase."""
+    return (error.strerror or "").lower() or str(error) or type(error).__name__
 
 
 # Names from earlier releases, kept for compatibility.

@@ -21,7 +21,7 @@ from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.client import managers, nearest, pipe, tries
+from swarmnet.client import channels, nearest, pipe, tries
 from swarmnet.client.blocking import BlockingClient, renewer_for
 from swarmnet.client.client import Client, Identity
 from swarmnet.client.control import Control, Rpc
@@ -478,7 +478,7 @@ async def test_both_clients_raise_the_same_error(
     fault: str, method: str, message: object, expected: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tries, "_FIRST_PAUSE_S", float("inf"))  # disables retries
-    monkeypatch.setattr(managers, "_credentials", lambda *_: None)
+    monkeypatch.setattr(channels, "_credentials", lambda *_: None)
     server = grpc.aio.server(handlers=[FaultyManager(fault)])
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     timeout_s = 1.0 if fault == "hang" else TIMEOUT_S

@@ -106,8 +106,8 @@ def find_daemon(run_dir: str, wanted: Kind | None = None, *, if_both: Kind | Non
     Raise Unavailable if none is running, or InvalidArgument if both are and no kind is given.
     """
     endpoints = {kind: Endpoint(path=f"{run_dir}/{kind}.sock") for kind in KINDS if wanted in {None, kind}}
-    refusals = {kind: connect_error(endpoint) for kind, endpoint in endpoints.items()}
-    running = [kind for kind, why in refusals.items() if not why]
+    refusals = {kind: why for kind, endpoint in endpoints.items() if (why := connect_error(endpoint))}
+    running = [kind for kind in endpoints if kind not in refusals]
     if len(running) == 1:
         return Daemon(running[0], endpoints[running[0]])
     if running and if_both is not None:
@@ -119,8 +119,9 @@ def find_daemon(run_dir: str, wanted: Kind | None = None, *, if_both: Kind | Non
         )
     if wanted is not None:
         raise unreachable(str(endpoints[wanted]), refusals[wanted], wanted)
-    if "permission denied" in refusals.values():
-        raise unreachable(run_dir, "permission denied")
+    for why in refusals.values():
+        if isinstance(why, PermissionError):
+            raise unreachable(run_dir, why)
     raise Unavailable(
         f"Cannot connect to a swarmnet daemon in {run_dir}. Is swarmnet-manager or swarmnet-worker running?",
         hint="Start one, or set SWARMNET_RUN_DIR to the directory of their sockets.",

@@ -9,6 +9,7 @@ read or is idempotent.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Generator, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,6 +25,7 @@ from swarmnet.cli.connection.endpoint import Credentials, Endpoint, has_multiple
 from swarmnet.cli.output.printing import echo
 from swarmnet.client.blocking import BlockingClient, renewer_for
 from swarmnet.client.control import A, BidiStream, Control, Q, Rpc, Stream
+from swarmnet.client.nearest import rotate_to_reachable
 from swarmnet.client.tries import NOT_APPLIED, TRANSIENT, RetryState
 from swarmnet.core.errors import NotAManager, SwarmnetError, Unavailable
 
@@ -43,7 +45,7 @@ class _Dial:
     def __init__(
         self, endpoints: Sequence[Endpoint], credentials: Credentials | None, worker_socket: str
     ) -> None:
-        self.endpoints = list(endpoints)
+        self.endpoints = deque(endpoints)
         self._credentials = credentials
         self._worker_socket = worker_socket
 
@@ -52,7 +54,7 @@ class _Dial:
         return open_channel(self.endpoints[0], self._credentials)
 
     def move_on(self) -> None:
-        self.endpoints = self.endpoints[1:] + self.endpoints[:1]
+        self.endpoints.rotate(-1)
 
     def explain(self, error: grpc.RpcError) -> SwarmnetError:
         return to_error(error, self.endpoints[0], self._credentials)
@@ -73,17 +75,8 @@ class _Dial:
 
     def _select_endpoint(self) -> None:
         """Move a reachable endpoint to the front of the list. Raise an error if there is none."""
-        if len(self.endpoints) == 1:
-            if not (why := connect_error(self.endpoints[0])):
-                return
-        else:
-            from swarmnet.client.nearest import first_reachable
-
-            address, why = first_reachable(map(str, self.endpoints))
-            if address:
-                position = [str(each) for each in self.endpoints].index(address)
-                self.endpoints = self.endpoints[position:] + self.endpoints[:position]
-                return
+        if (why := rotate_to_reachable(self.endpoints)) is None:
+            return
         if self._worker_socket and not connect_error(Endpoint(path=self._worker_socket)):
             if self._switch_to_cluster_store():
                 return
@@ -103,7 +96,7 @@ class _Dial:
         except SwarmnetError:  # the worker would refuse the next request too
             return False
         if info.cluster_store:
-            self.endpoints = [worker]
+            self.endpoints = deque([worker])
         return bool(info.cluster_store)
 
 

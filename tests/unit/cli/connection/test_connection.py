@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import socket
@@ -23,9 +24,9 @@ from tests.unit.fake_swarm import FakeSwarm, Host
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput
-from swarmnet.cli.connection import channels
 from swarmnet.cli.connection.channels import NOT_A_MANAGER
 from swarmnet.cli.connection.endpoint import Endpoint, credentials_in, parse_endpoints
+from swarmnet.client import channels
 from swarmnet.core.errors import InvalidArgument, Unavailable
 
 DAY = timedelta(days=1)
@@ -224,6 +225,12 @@ class Relay:
             while (data := source.recv(1 << 16)) and not self.dead.is_set():
                 target.sendall(data)
 
+    def cut(self) -> None:
+        """End the open connections, and keep accepting new ones."""
+        for sock in tuple(self._open):
+            with suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         for sock in (self._server, *self._open):
             sock.close()
@@ -235,7 +242,8 @@ def test_keepalive_ends_a_stream_from_a_hung_manager(
 ) -> None:
     keep_grpc_timeout("grpc.http2.ping_timeout_ms")
     keep_grpc_timeout("grpc.keepalive_timeout_ms")
-    quickly = tuple((name, ms // 20) for name, ms in channels._KEEPALIVE)
+    monkeypatch.setattr("swarmnet.client.lockout._HANDSHAKE_S", 0.1)
+    quickly = tuple((name, ms // 10) for name, ms in channels._KEEPALIVE)
     monkeypatch.setattr(channels, "_KEEPALIVE", quickly)
     authority = Authority()
     if local:
@@ -258,6 +266,7 @@ def test_keepalive_ends_a_stream_from_a_hung_manager(
     relay.close()
     assert result.status == 1
     assert relay.address in result.err
+    assert "credentials" not in result.err
 
 
 @pytest.mark.parametrize("case", ["expired", "another cluster", "wrong role", "wrong root"])
@@ -268,14 +277,45 @@ def test_certificate_problem_is_diagnosed(host: Host, monkeypatch: pytest.Monkey
         "expired": (authority, authority.issue("swarmnet-client", -DAY), "cert.pem expired on 20"),
         "another cluster": (authority, other.issue("swarmnet-client"), "was not issued by the cluster of"),
         "wrong role": (other, other.issue("swarmnet-worker"), "does not have the role"),
-        "wrong root": (other, other.issue("swarmnet-client"), "locked out: the manager has another root"),
+        "wrong root": (other, other.issue("swarmnet-client"), "the manager has another root"),
     }[case]
     _use(host, monkeypatch, root.root_pem(), pair, where)
     result = host.swarmnet("network", "ls")
     assert (result.status, result.out) == (1, "")
-    assert result.err.startswith(f"Error: The connection to the swarmnet manager at {where} failed: ")
+    assert result.err.startswith(f"Error: this client is locked out of the manager at {where}: ")
     assert expected in result.err
     assert "`swarmnet swarm credentials create DIR` on a manager" in result.err
+
+
+@pytest.mark.parametrize("rotating", [False, True])
+def test_lost_connection_does_not_blame_valid_credentials(host, monkeypatch, rotating):
+    authority = Authority()
+    fake, where = _serve_tls(host, authority)
+    relay = Relay(where)
+
+    def talk(requests, context):
+        relay.cut()
+        yield from (ExecOutput() for _ in requests)
+
+    fake.dialogue = talk
+    roots = authority.root_pem() + (Authority().root_pem() if rotating else b"")
+    _use(host, monkeypatch, roots, authority.issue("swarmnet-client"), relay.address)
+    result = host.swarmnet("exec", "web.1", "cat")
+    relay.close()
+    assert result.status == 1
+    assert "\nTry again. If it keeps failing, check that the daemon is running" in result.err
+    assert ("credentials create" in result.err) == rotating
+
+
+@pytest.mark.parametrize("line", ["network ls", "swarm leave"])
+def test_forbidden_socket_advises_root_in_any_language(host, monkeypatch, line):
+    def refuse(*_):
+        raise OSError(errno.EACCES, "Keine Berechtigung")
+
+    monkeypatch.setattr(socket.socket, "connect", refuse)
+    result = host.swarmnet(*line.split())
+    assert result.status == 1
+    assert "run the command as root" in result.err
 
 
 def _client_due_for_renewal(host: Host, monkeypatch: pytest.MonkeyPatch) -> tuple[FakeSwarm, dict[str, Path]]:

@@ -13,14 +13,14 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit.cli.connection.test_connection import Relay
 from tests.waiting import retry
 
-from swarmnet.client import managers
+from swarmnet.client import channels
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, HEARTBEATS_MISSED_DOWN
 from swarmnet.host.node.channel import CHANNEL_OPTIONS
 
 _FASTER = 20
 
 
-@pytest.mark.parametrize("options", [CHANNEL_OPTIONS, managers._OPTIONS], ids=["node", "client"])
+@pytest.mark.parametrize("options", [CHANNEL_OPTIONS, channels._KEEPALIVE], ids=["node", "client"])
 async def test_hung_manager_is_detected_before_its_workers_are_marked_down(
     options: tuple[tuple[str, int], ...], keep_grpc_timeout: Callable[[str], None]
 ) -> None:
