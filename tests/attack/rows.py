@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from tests.attack import attacks, in_lanes, port_sources, stale_state, under_policy
+from tests.attack import attacks, in_lanes, name_servers, port_sources, stale_state, under_policy
 from tests.attack.row import NOT_MEASURED, Expected, Row
 from tests.attack.testbed import A, B, Net, P, Testbed
 
@@ -362,6 +362,15 @@ PORT_SOURCES: Final = (
         renew=True,
     ),
 )
+NAME_SERVERS: Final = (
+    Row("name server on the overlay: gateway listens", name_servers.look_up, renew=True, quiet=True),
+    Row(
+        "control: name server on the overlay: asked from the host",
+        partial(name_servers.look_up, knows_subnet=False),
+        Expected.ALL_OUT,
+        renew=True,
+    ),
+)
 GROUPS: Final = (
     PLAINTEXT,
     REPLAY,
@@ -376,9 +385,15 @@ GROUPS: Final = (
     BEHIND_ROUTER,
     PLAIN,
     PORT_SOURCES,
+    NAME_SERVERS,
 )
 ROWS: Final = {
     4: tuple(row for group in GROUPS for row in group),
-    6: tuple(row for group in GROUPS if group not in (TASK, PORT_SOURCES, EGRESS_ROWS) for row in group),
+    6: tuple(
+        row
+        for group in GROUPS
+        if group not in (TASK, PORT_SOURCES, EGRESS_ROWS, NAME_SERVERS)
+        for row in group
+    ),
 }
 """The rows for each underlay IP version. Attacks from tasks do not depend on it, so run only on IPv4."""

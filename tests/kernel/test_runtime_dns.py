@@ -55,7 +55,7 @@ class Scene:
             self._inside,
             HostFiles(lab.directory / "none"),
             lab.directory / "names",
-            capture=lambda name, is_wanted: runtime_dns.set_capture(tables.of(name), is_wanted),
+            capture=lambda name, captured: runtime_dns.set_capture(tables.of(name), captured),
         )
         stack.callback(lambda: self.host.run(self.resolvers.close()))
 
@@ -163,11 +163,16 @@ def test_swarm_names_resolve_without_nftables(scene: Scene, monkeypatch: pytest.
         raise OSError("Operation not supported")
 
     monkeypatch.setattr(libnftables, "run", refuse)
+    monkeypatch.setattr(runtime_dns, "_RENEW_S", 0.05)
     scene.serve("container", (RESOLVER_ADDRESS, 40001), {"db.": LOCAL}, 40002)
     for protocol, port in (("udp", 40001), ("tcp", 40002)):
         rule = f"-d 127.0.0.11 -p {protocol} --dport 53 -j DNAT --to 127.0.0.11:{port}"
         scene.shell("container", f"iptables-legacy -w -t nat -I OUTPUT {rule}")
     scene.attach(nat=False)
+    assert scene.answers(RESOLVER_ADDRESS) == [SWARM, LOCAL, NXDOMAIN]
+    for damage in ("iptables-legacy -w -t raw -F", "tc filter del dev lo ingress"):
+        scene.shell("container", damage)
+        scene.wait_for("web", RESOLVER_ADDRESS, SWARM)
     assert scene.answers(RESOLVER_ADDRESS) == [SWARM, LOCAL, NXDOMAIN]
     scene.host.run(scene.resolvers.serve({}))
     scene.host.run(scene.resolvers.close())

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -96,8 +98,17 @@ def identity_of(container: Document, endpoint_id: str) -> Identity | None:
             )
             sysctls = container["HostConfig"].get("Sysctls") or {}
             refuses_ipv6 = sysctls.get("net.ipv6.conf.all.disable_ipv6") == "1"
-            return Identity(tuple(dns_names(container, endpoint_id)), tuple(aliases), refuses_ipv6)
+            servers = tuple(_dns_servers(container))
+            return Identity(tuple(dns_names(container, endpoint_id)), tuple(aliases), refuses_ipv6, servers)
     return None
+
+
+def _dns_servers(container: Document) -> Iterator[str]:
+    """Yield the servers of `--dns`, except loopback ones, which mean something else on the host."""
+    for each in container["HostConfig"].get("Dns") or ():
+        with suppress(ValueError):  # older engines accept any text
+            if not ip_address(each).is_loopback:
+                yield each
 
 
 def container_network_error(network: types.Network, document: object) -> SwarmScoped | InvalidArgument:

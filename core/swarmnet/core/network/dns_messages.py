@@ -158,7 +158,7 @@ def find_records(
     # No endpoint may claim localhost (RFC 6761).
     addresses = view.hosts.get(name, _LOCALHOST) if name == "localhost" else view.find(name)
     if addresses is None:
-        return None if view.forwards or view.foreign else NXDOMAIN
+        return None if view.forwards or view.foreign or view.resolvers else NXDOMAIN
     if len(records := address_records(query, addresses)) > 1:
         shuffle(records)
     return records

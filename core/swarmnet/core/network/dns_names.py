@@ -211,7 +211,8 @@ class Zone:
 class View:
     """The names that one sandbox can resolve: `hosts`, its hostname, the names in its zones, then `name`.
 
-    `addresses` are those of `hostname` and `name`. If `forwards` is set, other queries go upstream.
+    `addresses` are those of `hostname` and `name`. Other queries go to the `resolvers` that are in its
+    zones, and to outside servers only if `forwards` is set.
     """
 
     hostname: str

@@ -127,6 +127,8 @@ class Identity(NamedTuple):
     links: tuple[tuple[str, str], ...] = ()
     """Further names that it resolves, each with the name that it stands for."""
     refuses_ipv6: bool = False
+    dns_servers: tuple[str, ...] = ()
+    """The servers that replace the host's."""
 
 
 @dataclass(frozen=True, slots=True)

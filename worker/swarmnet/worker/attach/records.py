@@ -126,7 +126,9 @@ def _copy_in(state_dir: Path) -> Path:
 
 def encode(lease: Lease) -> dict[str, Any]:
     endpoint, identity = lease.endpoint, lease.identity
-    note = {"state": lease.state, "is_identified": lease.is_identified, "identity": identity[1:]}
+    note = {"state": lease.state, "is_identified": lease.is_identified, "identity": identity[1:3]}
+    if identity.dns_servers:  # release 0.5.0 expects a pair in "identity"
+        note["dns_servers"] = identity.dns_servers
     return {name: getattr(lease, name) for name in _PLAIN_FIELDS} | {
         "endpoint": (endpoint.network_id, endpoint.addresses, endpoint.mac),
         "names": identity.names,
@@ -150,7 +152,12 @@ def decode(fields: dict[str, Any]) -> Lease:
         fields["id"],
         fields["network"],
         LocalEndpoint(network_id, tuple(addresses), mac, b""),
-        Identity(tuple(fields["names"]), tuple((alias, name) for alias, name in links), refuses_ipv6),
+        Identity(
+            tuple(fields["names"]),
+            tuple((alias, name) for alias, name in links),
+            refuses_ipv6,
+            tuple(note.get("dns_servers", ())),
+        ),
         state,
         is_fixed=fields.get("is_fixed", False),
         is_identified=note.get("is_identified", bool(key.container_id)),

@@ -46,6 +46,7 @@ def _sandbox(mount: Mount, leases: Sequence[Lease], grants: Grants) -> Sandbox:
         in_use=any(each.state is State.CONNECTED for each in leases),
         serving=True,
         foreign=foreign,
+        dns_servers=tuple(dict.fromkeys(one for each in leases for one in each.identity.dns_servers)),
         links=tuple(link for each in leases for link in each.identity.links),
     )
 

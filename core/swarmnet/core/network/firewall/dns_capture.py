@@ -6,6 +6,7 @@ drop. So queries wait for a worker that restarts, and return to the runtime if i
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import Final
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
@@ -23,6 +24,14 @@ UNTRACKED_QUERIES: Final = tuple(
     for each in ("tcp", "udp")
 )
 """The fallback without nftables. Untracked queries skip Docker's NAT, wherever it inserts its rules."""
+
+
+class Captured(Enum):
+    """The server whose queries the worker takes."""
+
+    NONE = auto()
+    DOCKER = auto()
+    PODMAN = auto()
 
 
 def capture_rules() -> RuleSet:

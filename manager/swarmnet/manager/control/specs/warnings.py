@@ -10,6 +10,8 @@ from swarmnet.core.abilities import Ability
 from swarmnet.core.docker.option_labels import STATEFUL
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.access import Access
+from swarmnet.core.network.dns_servers import address_within
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.networks import ENCRYPTED, OPEN_EGRESS
 from swarmnet.core.orchestrator.constraints import parse_constraints
@@ -34,7 +36,7 @@ def warnings_of(transaction: Transaction, spec: types.ServiceSpec) -> list[str]:
 
 
 def access_warnings(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:
-    """Yield a warning for each port and egress rule that the service's networks keep from working."""
+    """Yield a warning for each port, egress rule and DNS server that the service's networks defeat."""
     access = access_of_service(spec, (lookup.network(transaction, ref) for ref in spec.networks))
     internal = "all its networks are internal. Add one that is not, with --network-add"
     for port in (each for each in spec.endpoint.ports if not access.serves(each)):
@@ -49,6 +51,33 @@ def access_warnings(transaction: Transaction, spec: types.ServiceSpec) -> Iterat
             f"service {spec.name} cannot reach {egress_policy.to_label(closed[:8])}: metadata addresses and "
             f"the swarm's ports also need a network with the option {OPEN_EGRESS}, and VXLAN stays closed"
         )
+    yield from _dns_warnings(transaction, spec, access)
+
+
+def _dns_warnings(transaction: Transaction, spec: types.ServiceSpec, access: Access) -> Iterator[str]:
+    """Warn about DNS servers. One in another network's subnet is not refused: a LAN may use it too."""
+    named = [each for each in spec.allow_to if not egress_policy.network_of(each.destination)]
+    for server in spec.dns.servers:
+        homes = [
+            each
+            for each in transaction.scan(types.Network)
+            if not each.ingress and address_within(server, (subnet.cidr for subnet in each.subnets))
+        ]
+        subject = f"DNS server {server} of service {spec.name}"
+        if any(each.meta.id in access.networks for each in homes):
+            if named:
+                yield (
+                    f"the rules {egress_policy.to_label(named[:8])} allow no address from {subject}, "
+                    "because a task can forge answers on its networks. Use address rules instead"
+                )
+        elif homes:
+            effect = "leave the host in plaintext" if access.forwards_dns else "fail"
+            yield (
+                f"{subject} is in the subnet of network {homes[0].name}, which the service is not on, so "
+                f"queries {effect}. If the server is there, use --network-add {homes[0].name}"
+            )
+        elif not access.forwards_dns:
+            yield f"{subject} is not asked, because all its networks are internal. Use a server on them"
 
 
 def data_warnings(spec: types.ServiceSpec, before: types.ServiceSpec | None = None) -> Iterator[str]:

@@ -27,6 +27,7 @@ from swarmnet.core.network.datapath.desired import (
     network_name,
     sandbox_name,
 )
+from swarmnet.core.network.firewall.dns_capture import Captured
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, OFFLOAD_GUARD
 from swarmnet.core.network.stray_plaintext import Sender
 from swarmnet.worker.network.datapath.writer import HostSetup, Writer
@@ -179,9 +180,9 @@ class Datapath:
         """
         return self._writer.egress_rules.on_answer(sandbox_name(sandbox_id), name, addresses)
 
-    def capture_dns(self, sandbox_id: str, is_wanted: bool) -> None:
+    def capture_dns(self, sandbox_id: str, captured: Captured) -> None:
         """Start or stop capturing a container's DNS queries, from another thread. Raise OSError."""
-        self._thread.submit(self._writer.capture_dns, sandbox_name(sandbox_id), is_wanted).result()
+        self._thread.submit(self._writer.capture_dns, sandbox_name(sandbox_id), captured).result()
 
     @property
     def egress_evictions(self) -> int:

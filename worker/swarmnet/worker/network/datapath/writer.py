@@ -44,6 +44,7 @@ from swarmnet.core.network.datapath.layout import Layout, LayoutCache
 from swarmnet.core.network.datapath.plan import PutPolicy, RemoveSandbox, plan
 from swarmnet.core.network.datapath.repairs import Repairs, leave_alone
 from swarmnet.core.network.datapath.xfrm import guards
+from swarmnet.core.network.firewall.dns_capture import Captured
 from swarmnet.core.network.firewall.model import version_of
 from swarmnet.worker.network import settings
 from swarmnet.worker.network.abilities import back_end_of, probe_network
@@ -294,9 +295,9 @@ class Writer:
         errors = {**self._tables.failures(), **failures, **admission.errors}
         return self._report(desired, wanted, errors, admission.lost, obstacles)
 
-    def capture_dns(self, name: str, is_wanted: bool) -> None:
+    def capture_dns(self, name: str, captured: Captured) -> None:
         if self.namespaces.exists(name):  # or else its tables went with its name
-            set_capture(self._tables.of(name), is_wanted)
+            set_capture(self._tables.of(name), captured)
 
     def _resources(self, desired: Desired, host: HostSetup) -> Host:
         """Return what this host offers, after opening the socket for ESP in UDP if `desired` needs it.

@@ -1,8 +1,9 @@
-"""Resolution of one sandbox's queries for names outside the swarm, by its runtime or as on the host."""
+"""Resolution of one sandbox's queries for names outside the swarm, by its runtime or upstream servers."""
 
 from __future__ import annotations
 
 import resource
+import socket
 import time
 from collections import deque
 from collections.abc import Callable
@@ -24,10 +25,11 @@ from swarmnet.core.network.dns_messages import (
     with_name,
 )
 from swarmnet.core.network.dns_names import View, is_domain_name
+from swarmnet.worker.network.dns.chosen_servers import ChosenServers
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.inner_server import InnerServer
 from swarmnet.worker.network.dns.runtime_dns import RuntimeDns
-from swarmnet.worker.network.dns.upstream import TIMEOUT_S, Upstream
+from swarmnet.worker.network.dns.upstream import TIMEOUT_S, Done, Upstream
 
 Reply: TypeAlias = Callable[[bytes], None]
 Admit: TypeAlias = Callable[[str, str, list[bytes]], Future[None] | None]
@@ -54,7 +56,10 @@ class Forwarder:
         on_limit: Callable[[str], None],
         sandbox_id: str,
         admit: Admit,
+        *,
+        anchor: socket.socket,
     ) -> None:
+        self._chosen = ChosenServers(upstream, anchor)
         self._id, self._admit = sandbox_id, admit
         self._upstream, self._files, self._on_limit = upstream, files, on_limit
         self._node_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTOR_SHARE
@@ -74,6 +79,7 @@ class Forwarder:
 
     def close(self) -> None:
         self._queue.clear()
+        self._chosen.close()
 
     def _has_room(self) -> bool:
         return self._pending < _GUARANTEED_PENDING or (
@@ -93,26 +99,26 @@ class Forwarder:
         if self.runtime is not None and (server := self.runtime.server()) is not None:
             self._ask_runtime(server, query, view, reply)
         else:
-            self._ask_host(query, view, reply)
+            self._ask_upstream(query, view, reply)
 
     def _ask_runtime(self, server: InnerServer, query: Query, view: View, reply: Reply) -> None:
-        """Ask the runtime's server, and then the host's: on an internal network, the first forwards nothing.
+        """Ask the runtime's server, and then upstream: on an internal network, the first forwards nothing.
 
         Docker then reports a failure, but aardvark-dns denies the name.
         """
         may_deny = server.address == RESOLVER_ADDRESS or query.name.endswith(".dns.podman")
 
-        def done(response: bytes) -> None:
+        def done(response: bytes, _: bool = False) -> None:
             rcode = response[3] & 15 if response else SERVFAIL
             if rcode == NOERROR or (rcode == NXDOMAIN and may_deny):
-                self._finish(query, reply, response)
+                self._finish(query, reply, response, False)
             else:
-                self._ask_host(query, view, reply)
+                self._ask_upstream(query, view, reply)
 
-        def done_by_udp(response: bytes) -> None:
+        def done_by_udp(response: bytes, _: bool) -> None:
             done(b"" if response and response[2] & _TRUNCATED else response)
 
-        def done_by_tcp(response: bytes) -> None:
+        def done_by_tcp(response: bytes, _: bool) -> None:
             if response:
                 done(response)
             else:  # older versions of aardvark-dns serve only UDP
@@ -120,43 +126,53 @@ class Forwarder:
 
         self._upstream.ask(query, (server,), done_by_tcp if query.tcp else done)
 
-    def _ask_host(self, query: Query, view: View, reply: Reply) -> None:
+    def _ask_upstream(self, query: Query, view: View, reply: Reply) -> None:
         config, name = self._files.read(time.monotonic()), query.name
-        servers = view.resolvers or config.servers
-        if not view.forwards:
+        if not view.forwards and not self._chosen.of(view):
             self._deliver(query, reply, query.raw[:2] + query.error(NXDOMAIN))
         elif name in config.hosts and query.type in (A, AAAA) and not view.resolvers:
             records = address_records(query, tuple(config.hosts[name]))
-            self._finish(query, reply, query.raw[:2] + next(query.responses(records)))
+            self._finish(query, reply, query.raw[:2] + next(query.responses(records)), False)
         elif "." in name or query.type not in (A, AAAA):
-            self._upstream.ask(query, servers, partial(self._finish, query, reply))
+            self._ask(query, view, partial(self._finish, query, reply))
         else:
             names = (f"{name}.{domain.rstrip('.')}" for domain in view.search or config.search)
-            self._search(query, list(filter(is_domain_name, names)), servers, reply)
+            self._search(query, list(filter(is_domain_name, names)), view, reply)
 
-    def _search(self, query: Query, names: list[str], servers: tuple[str, ...], reply: Reply) -> None:
+    def _ask(self, query: Query, view: View, done: Done) -> None:
+        if view.resolvers:
+            self._chosen.ask(query, view, done)
+        else:
+            self._upstream.ask(query, self._files.read(time.monotonic()).servers, done)
+
+    def _search(self, query: Query, names: list[str], view: View, reply: Reply) -> None:
         """Try a single label in each search domain, and then as it is.
 
         Tasks have `ndots:0` so that no search domain hides a service. With that option musl never searches.
         """
         if not names:
-            self._upstream.ask(query, servers, partial(self._finish, query, reply))
+            self._ask(query, view, partial(self._finish, query, reply))
             return
         target = with_name(query, names[0])
 
-        def done(response: bytes) -> None:
+        def done(response: bytes, is_from_overlay: bool) -> None:
             if response and response[3] & 15 != NOERROR:
-                self._search(query, names[1:], servers, reply)
+                self._search(query, names[1:], view, reply)
             else:
                 aliased = response and response[:2] + alias_response(query, target, response)
-                self._finish(query, reply, aliased, target.name)
+                self._finish(query, reply, aliased, is_from_overlay, target.name)
 
-        self._upstream.ask(target, servers, done)
+        self._ask(target, view, done)
 
-    def _finish(self, query: Query, reply: Reply, response: bytes, full_name: str = "") -> None:
-        """Deliver a response once the sandbox's egress rules know its addresses."""
+    def _finish(
+        self, query: Query, reply: Reply, response: bytes, is_from_overlay: bool, full_name: str = ""
+    ) -> None:
+        """Deliver a response once the sandbox's egress rules know its addresses.
+
+        They never learn one from the overlay: the task may be that server, or forge its answer.
+        """
         admitted = None
-        if addresses := addresses_in(query, response)[:_MAX_ADMITTED]:
+        if not is_from_overlay and (addresses := addresses_in(query, response)[:_MAX_ADMITTED]):
             if full_name:
                 self._admit(self._id, full_name, addresses)
             admitted = self._admit(self._id, query.name, addresses)  # it also waits for earlier calls

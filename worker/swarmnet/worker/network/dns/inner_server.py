@@ -43,6 +43,26 @@ class InnerServer:
         return sock, (self.address, self.tcp_port if tcp else self.udp_port)
 
 
+@dataclass(frozen=True, slots=True)
+class OverlayServer:
+    """A DNS server on a network of the sandbox that has the socket `anchor`."""
+
+    anchor: socket.socket
+    address: str
+
+    def open(self, *, tcp: bool) -> tuple[socket.socket, tuple[str, int]]:
+        """Return a new socket, and the address to connect it to. Raise OSError."""
+        kind = socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM
+        with beside(self.anchor):
+            sock = socket.socket(family_of(self.address), kind | socket.SOCK_NONBLOCK)
+        # A network is one link. While its interface is down, the host must not route the query onwards.
+        if sock.family == socket.AF_INET:
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 1)
+        else:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, 1)
+        return sock, (self.address, 53)
+
+
 def marked_socket(destination: str, kind: int) -> socket.socket:
     """Return a non-blocking socket whose queries are not redirected to the worker."""
     sock = socket.socket(family_of(destination), kind | socket.SOCK_NONBLOCK)

@@ -24,11 +24,13 @@ def build_view(
     """Return the names that a sandbox can resolve. Both mappings are keyed by network id."""
     access = access_of_sandbox(sandbox, networks)
     own = tuple(ip_of(address) for each in sandbox.endpoints[:1] for address in each.addresses)
+    # The subnets of a lost network are unknown, so its DNS server would pass for an outside one.
+    may_leak = bool(sandbox.dns_servers) and any(e.network_id not in networks for e in sandbox.endpoints)
     return View(
         sandbox.hostname,
         own or (UNCONNECTED_ADDRESS,),
         tuple(zones[id_] for id_ in access.networks),
-        forwards=access.forwards_dns,
+        forwards=access.forwards_dns and not may_leak,
         resolvers=sandbox.dns_servers,
         hosts=_parse_hosts(sandbox.extra_hosts, gateway),
         search=sandbox.dns_search,

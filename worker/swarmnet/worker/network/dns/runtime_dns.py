@@ -27,9 +27,9 @@ from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
 from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.firewall import dns_capture
+from swarmnet.core.network.firewall.dns_capture import Captured
 from swarmnet.worker.network.dns.inner_server import InnerServer, beside, marked_socket
 from swarmnet.worker.network.dns.poller import Poller
-from swarmnet.worker.network.firewall import xtables
 from swarmnet.worker.network.firewall.namespace_tables import FixedTable, Ruleset
 from swarmnet.worker.network.nat import dns_redirect
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -37,7 +37,7 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, fami
 
 log = structlog.get_logger()
 
-Capture: TypeAlias = Callable[[str, bool], None]
+Capture: TypeAlias = Callable[[str, Captured], None]
 """Calls `set_capture` for the sandbox with that id, and waits for it."""
 _ROUTE_EVENTS: Final = 0x40 | 0x400
 """RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE. An address brings a route once its link is up."""
@@ -67,7 +67,7 @@ class RuntimeDns:
         self._embedded: InnerServer | None = None
         self._gateways: list[str] = []
         self._settled_at = 0.0
-        self._captures = self._uses_iptables = self._failed = False
+        self._captures = self._failed = False
         with beside(anchor):
             self._events = socket.socket(
                 socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_ROUTE
@@ -95,11 +95,7 @@ class RuntimeDns:
         """Stop following. A `detached` container's queries return to its runtime at once."""
         if detached and self._captures:
             with suppress(OSError):
-                if self._uses_iptables:
-                    with beside(self._events):
-                        xtables.replace("raw", {})
-                else:
-                    self._set_capture(False)
+                self._set_capture(Captured.NONE)
         self.poller.close(self._events)
 
     def _on_routes(self) -> None:
@@ -127,12 +123,12 @@ class RuntimeDns:
             if starting or self._captures or self._failed:  # a restarted dockerd has new ports
                 self._embedded = self._find_embedded(self._events)
             if self._embedded or self._is_docker:
-                self._capture_embedded()
+                self._capture(Captured.DOCKER, [RESOLVER_ADDRESS])
             elif starting or self._failed:
                 self._find_gateways()
-                self._capture(self._gateways)
+                self._capture(Captured.PODMAN, self._gateways)
             else:
-                self._capture(self._listening())
+                self._capture(Captured.PODMAN, self._listening())
         except OSError as error:
             if not self._failed:
                 log.warning("failed to share DNS with a container's runtime", task=self._id, error=str(error))
@@ -173,45 +169,36 @@ class RuntimeDns:
         except OSError:  # out of descriptors
             return []
 
-    def _capture_embedded(self) -> None:
-        """Capture the queries for Docker's resolver. The iptables fallback needs no renewal."""
-        if self._uses_iptables:
-            return
-        try:
-            self._capture([RESOLVER_ADDRESS])
-        except OSError:
-            if self._captures:  # nftables has worked here, so the next refresh tries it again
-                raise
-            with beside(self._events):
-                dns_redirect.install(adopted=True)
-                xtables.replace("raw", xtables.encode(dns_capture.UNTRACKED_QUERIES))
-            self._captures = self._uses_iptables = True
-
-    def _capture(self, addresses: Sequence[str]) -> None:
+    def _capture(self, captured: Captured, addresses: Sequence[str]) -> None:
         for address in addresses:
             with beside(self._events):
                 if not (self._captures and _renew(address)):
-                    self._set_capture(True)
+                    self._set_capture(captured)
                     self._captures = True
                     _renew(address)
 
 
-def set_capture(ruleset: Ruleset, is_wanted: bool) -> None:
+def set_capture(ruleset: Ruleset, captured: Captured) -> None:
     """Install or repair the table that captures a container's queries, or remove it. Raise OSError."""
-    table = FixedTable("DNS capture", dns_capture.capture_rules(), is_required=False)
-    if not is_wanted:
+    fallback = () if captured is Captured.PODMAN else dns_capture.UNTRACKED_QUERIES
+    table = FixedTable("DNS capture", dns_capture.capture_rules(), is_required=False, fallback=fallback)
+    if captured is Captured.NONE:
         ruleset.remove(table)
-    elif ruleset.error_of(table.kind) is not None:
+        return
+    if table in ruleset.fixed_tables():
         ruleset.repair()
     else:
         ruleset.put(table)
         if error := ruleset.error_of(table.kind):
-            ruleset.disown(table.kind)  # the caller falls back to iptables, or tries again
+            ruleset.disown(table.kind)  # the caller tries again
             raise OSError(error)
+    if ruleset.uses_fallback(table.kind):  # untracked queries also skip the worker's own NAT
+        with ruleset.entered():
+            dns_redirect.install(adopted=True)
 
 
 def _renew(address: str) -> bool:
-    """Renew the capture of queries for an address. Return False if the rules are missing."""
+    """Renew the capture of queries for an address. Return False if nftables lacks the rules."""
     with marked_socket(address, socket.SOCK_DGRAM) as sock:
         try:
             sock.sendto(b"", (address, dns_capture.RENEWAL_PORT))

@@ -67,7 +67,7 @@ class Server:
     ) -> None:
         self._id, (self.udp, self._tcp), self._limit_hits = sandbox_id, sockets, limit_hits
         self.poller = upstream.poller
-        self.forwarder = Forwarder(upstream, files, self._on_limit, sandbox_id, admit)
+        self.forwarder = Forwarder(upstream, files, self._on_limit, sandbox_id, admit, anchor=self.udp)
         self.connections: dict[_Connection, None] = {}
         self._buffer = bytearray(MAX_QUERY_BYTES)
         """Reused, because each allocation of 1 KiB or more makes glibc consolidate its free lists."""

@@ -1,4 +1,4 @@
-"""Exchanges with upstream DNS servers, from the host's network namespace unless they are an InnerServer.
+"""Exchanges with upstream DNS servers, from the host's network namespace if they are a plain address.
 
 Servers are asked in order. One that refuses is passed over at once, and a slow one after RETRY_S, though its
 answer still counts. A later server's "no such name" waits for the earlier ones, which may know private names.
@@ -24,12 +24,14 @@ from swarmnet.core.network.dns_messages import (
     SERVFAIL,
     Query,
 )
-from swarmnet.worker.network.dns.inner_server import InnerServer
+from swarmnet.worker.network.dns.inner_server import InnerServer, OverlayServer
 from swarmnet.worker.network.dns.poller import Poller
 from swarmnet.worker.network.dns.streams import Stream
 from swarmnet.worker.network.dns.udp_pool import UdpPool, UdpSocket
 
-_Server: TypeAlias = str | InnerServer
+_Server: TypeAlias = str | InnerServer | OverlayServer
+Done: TypeAlias = Callable[[bytes, bool], None]
+"""Takes a response, and whether it came from an OverlayServer."""
 
 RETRY_S = 0.4
 SILENT_S = 4.0
@@ -52,13 +54,18 @@ class Upstream:
         self.udp = UdpPool(poller)
         self._ticking = False
 
-    def ask(self, query: Query, servers: tuple[_Server, ...], done: Callable[[bytes], None]) -> None:
+    def ask(self, query: Query, servers: tuple[_Server, ...], done: Done) -> None:
         """Call `done` once, possibly at once, with the best response, or with b"" if no server responds."""
         self.exchanges.add(exchange := Exchange(self, query, servers, done))
         if not self._ticking:
             self._ticking = True
             self.poller.call_later(RETRY_S / 4, self._tick)
         exchange.ask_next()
+
+    def forget(self, server: OverlayServer) -> None:
+        """Drop what is known of a server whose sandbox is being closed."""
+        self.answered_at.pop(server, None)
+        self.silent.discard(server)
 
     def close(self) -> None:
         for each in list(self.exchanges):
@@ -76,17 +83,15 @@ class Upstream:
 class Exchange:
     """One forwarded query. It has a random id and its own ports, so that a response is hard to forge."""
 
-    def __init__(
-        self, upstream: Upstream, query: Query, servers: tuple[_Server, ...], done: Callable[[bytes], None]
-    ) -> None:
+    def __init__(self, upstream: Upstream, query: Query, servers: tuple[_Server, ...], done: Done) -> None:
         self._upstream, self._query, self._servers = upstream, query, servers
-        self._done: Callable[[bytes], None] | None = done
+        self._done: Done | None = done
         self._sent = urandom(2) + query.raw[2:]
         self._open: dict[int, UdpSocket | Stream] = {}
         """The connections that await a response, by the server's position."""
         self._next = 0
-        self._fallback = len(servers), b""
-        """The first server that denied the name, with its response; or past the last, with any refusal."""
+        self._fallback = len(servers), b"", False
+        """The first server that denied the name, or past the last for a refusal; then `done`'s arguments."""
         self._started_at = monotonic()
         self.due_at = self._started_at + RETRY_S
 
@@ -100,20 +105,20 @@ class Exchange:
                 continue
             if self._servers[position] not in self._upstream.silent:
                 return
-        position, response = self._fallback
+        position, response, is_from_overlay = self._fallback
         awaited = {self._servers[each] for each in self._open if each < position}
         if not awaited or (position < len(self._servers) and awaited <= self._upstream.silent):
-            self._finish(response)
+            self._finish(response, is_from_overlay)
 
     def on_timer(self, now: float) -> None:
         upstream, age_s = self._upstream, now - self._started_at
         overdue = age_s >= SILENT_S
         for server in (self._servers[each] for each in self._open if overdue):
-            if isinstance(server, str) and upstream.answered_at.get(server, 0) < self._started_at:
+            if _is_tracked(server) and upstream.answered_at.get(server, 0) < self._started_at:
                 upstream.silent.add(server)
         if age_s >= TIMEOUT_S or (overdue and (not self._done or self._fallback[0] < len(self._servers))):
             self.close()
-            self._finish(self._fallback[1])
+            self._finish(self._fallback[1], self._fallback[2])
             return
         self.due_at = self._started_at + min(2 * age_s, TIMEOUT_S if overdue else SILENT_S)
         for each in () if self._query.tcp else self._open.values():
@@ -145,7 +150,7 @@ class Exchange:
             raise
         self._open[position] = connection
 
-    def _connect_inside(self, position: int, server: InnerServer) -> UdpSocket | Stream:
+    def _connect_inside(self, position: int, server: InnerServer | OverlayServer) -> UdpSocket | Stream:
         sock, address = server.open(tcp=self._query.tcp)
         if self._query.tcp:
             return self._connect_tcp(position, sock, address)
@@ -190,20 +195,21 @@ class Exchange:
     def _on_response(self, position: int, response: bytes) -> None:
         """Handle a server's response, which is empty if the server is unreachable."""
         self._disconnect(position)
-        if response and isinstance(self._servers[position], str):  # inner servers come and go
+        is_from_overlay = isinstance(self._servers[position], OverlayServer)
+        if response and _is_tracked(self._servers[position]):
             self._upstream.answered_at[self._servers[position]] = monotonic()
             self._upstream.silent.discard(self._servers[position])
         if not self._done or (response and not response[3] & 15 and (response[7] or response[6])):
-            self._finish(response)
+            self._finish(response, is_from_overlay)
             return
         if (
             response
             and (rank := len(self._servers) if _is_refusal(response) else position) <= self._fallback[0]
         ):
-            self._fallback = rank, response
+            self._fallback = rank, response, is_from_overlay
         self.ask_next()
 
-    def _finish(self, response: bytes) -> None:
+    def _finish(self, response: bytes, is_from_overlay: bool) -> None:
         for position in list(self._open) if self._open else ():
             if self._upstream.probes.setdefault(self._servers[position], self) is not self:
                 self._disconnect(position)
@@ -211,7 +217,12 @@ class Exchange:
             self._upstream.exchanges.discard(self)
         done, self._done = self._done, None
         if done:
-            done(response)
+            done(response, is_from_overlay)
+
+
+def _is_tracked(server: _Server) -> bool:
+    """Report whether to remember if a server responds. Runtimes' servers and sandboxes come and go."""
+    return isinstance(server, str) or (isinstance(server, OverlayServer) and server.anchor.fileno() >= 0)
 
 
 def _is_refusal(response: bytes) -> bool:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
-from typing import Final
 
 import structlog
 
@@ -27,14 +26,12 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces, in_temporary_
 
 log = structlog.get_logger()
 
-_FALLBACK_TABLE: Final = "mangle"
-
 
 @dataclass(frozen=True, slots=True)
 class FixedTable:
     """A table whose whole content is `rules`. `kind` names it in errors and repair events.
 
-    `fallback` holds rules for iptables' mangle table, for a kernel that refuses the others. `cut_off` is
+    `fallback` holds rules for one table of iptables, for a kernel that refuses the others. `cut_off` is
     called in the namespace: with True while the table is not in force, and with False afterwards.
     """
 
@@ -43,6 +40,11 @@ class FixedTable:
     is_required: bool = True
     fallback: tuple[Rule, ...] = ()
     cut_off: Callable[[bool], None] | None = field(default=None, compare=False)
+
+    @property
+    def fallback_table(self) -> str:
+        """The iptables table that `fallback` replaces."""
+        return self.fallback[0].chain.table
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +132,9 @@ class Ruleset:
         """Return why a table is not in force, "" if it is, and None if it is not owned."""
         return self._owned[kind].error if kind in self._owned else None
 
+    def uses_fallback(self, kind: str) -> bool:
+        return kind in self._owned and self._owned[kind].fallback_entries is not None
+
     def errors(self) -> str:
         """Return the errors of the required tables."""
         return "; ".join(e.error for e in self._owned.values() if e.error and _is_required(e.table))
@@ -150,8 +155,8 @@ class Ruleset:
         with suppress(OSError):  # without nftables there is no such table
             self.run(f"add table inet {name}\ndelete table inet {name}\n")
         with suppress(OSError), self.entered():
-            if table.fallback and name in xtables.chain_names(_FALLBACK_TABLE):
-                xtables.replace(_FALLBACK_TABLE, {})
+            if table.fallback and name in xtables.chain_names(table.fallback_table):
+                xtables.replace(table.fallback_table, {})
         self._cut_off(table, is_cut=False)
         self.disown(table.kind)
 
@@ -205,7 +210,9 @@ class Ruleset:
     def _install_fallback(self, table: FixedTable, refusal: OSError) -> None:
         try:
             with self.entered():
-                entries = xtables.replace(_FALLBACK_TABLE, xtables.encode(table.fallback), table.rules.name)
+                entries = xtables.replace(
+                    table.fallback_table, xtables.encode(table.fallback), table.rules.name
+                )
         except OSError:
             raise refusal from None
         self._owned[table.kind] = _Owned(table, fallback_entries=entries)
@@ -223,9 +230,9 @@ class Ruleset:
 
     def _is_intact(self, owned: _Owned) -> bool:
         try:
-            if owned.fallback_entries is not None:
+            if isinstance(owned.table, FixedTable) and owned.fallback_entries is not None:
                 with self.entered():
-                    return xtables.IPV4.content(_FALLBACK_TABLE) == owned.fallback_entries
+                    return xtables.IPV4.content(owned.table.fallback_table) == owned.fallback_entries
             self._notice_other_writers()
             owned.is_verified = owned.is_verified or not self._differs(owned.table)
         except OSError:  # reinstalling is harmless, and reports a lasting error
