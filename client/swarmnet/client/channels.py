@@ -20,10 +20,10 @@ _OPTIONS: Final = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.ssl_target_name_override", MANAGER_NAME),
 )
+_PING_TIMEOUTS: Final = {"grpc.keepalive_timeout_ms": 3_000, "grpc.http2.ping_timeout_ms": 5_000}
 _KEEPALIVE: Final = (
     ("grpc.keepalive_time_ms", 5_000),
-    ("grpc.keepalive_timeout_ms", 3_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),
+    *_PING_TIMEOUTS.items(),
     ("grpc.http2.max_pings_without_data", 0),  # no limit: a watch may be idle for a long time
 )
 """Without these, streams would hang forever if a manager froze or its host died."""
@@ -35,15 +35,18 @@ def is_worker(address: str) -> bool:
 
 
 def blocking_channel(
-    address: str, identity: Identity | None, *, connect_s: float | None = None
+    address: str, identity: Identity | None, *, connect_s: float | None = None, stall_s: int | None = None
 ) -> grpc.Channel:
     """Return a blocking channel to a daemon. Raise InvalidArgument if a TCP address has no identity.
 
-    With `connect_s`, a call fails if the handshake takes longer.
+    With `connect_s`, a call fails if the handshake takes longer. `stall_s` is the time for which a ping
+    may go unanswered.
     """
     import grpc
 
     options = _options(address)
+    if stall_s is not None:
+        options = [(name, 1000 * stall_s if name in _PING_TIMEOUTS else value) for name, value in options]
     if connect_s is not None:
         options.append(("grpc.min_reconnect_backoff_ms", int(1000 * connect_s)))  # gRPC's connect timeout
     if (credentials := _credentials(address, identity)) is None:

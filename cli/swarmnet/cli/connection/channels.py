@@ -38,6 +38,8 @@ NOT_IN_A_SWARM: Final = (
     "this node to a swarm and try again."
 )
 _CONNECT_TIMEOUT_S: Final = 3.0
+_STALL_S: Final = 10
+"""Longer than the client's, because `exec` and uploads cannot resume at another manager."""
 
 
 class Unary(Protocol[_Request_contra, _Response_co]):
@@ -53,7 +55,9 @@ def connect_error(endpoint: Endpoint) -> OSError | None:
 def open_channel(endpoint: Endpoint, credentials: Credentials | None) -> grpc.Channel:
     """Open a gRPC channel. Raise InvalidArgument if a TCP endpoint lacks readable credentials."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # keep grpc's C core from logging to stderr
-    return blocking_channel(str(endpoint), _identity(endpoint, credentials), connect_s=_CONNECT_TIMEOUT_S)
+    return blocking_channel(
+        str(endpoint), _identity(endpoint, credentials), connect_s=_CONNECT_TIMEOUT_S, stall_s=_STALL_S
+    )
 
 
 def _identity(endpoint: Endpoint, credentials: Credentials | None) -> Identity | None:
