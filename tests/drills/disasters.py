@@ -35,6 +35,7 @@ def lost_majority(logs: Path, *, encrypted: bool) -> Outcome:
         swarm.on("m3", "swarm init --force-new-cluster")
         assert swarm.record_keys("m3")
         swarm.await_recovery("m3")
+        swarm.await_forward_secrecy("m3")
         swarm.lab.start("m4", daemon="manager")
         _join(swarm, "m4", "m3", "10.133.0.13")
         swarm.until("m3", "status", "2 of 2 managers reachable")
@@ -125,19 +126,27 @@ def an_old_backup(logs: Path, *, encrypted: bool) -> Outcome:
         swarm.until("w3", "info", "removed from the swarm")
         _join(swarm, "w3", "m1", "10.133.0.11")
         swarm.await_recovery("m1")
+        swarm.await_forward_secrecy("m1")
         return swarm.outcome
 
 
 def a_backup_used_twice(logs: Path, *, encrypted: bool) -> Outcome:
     """A manager that was restored from a backup is lost too, and is restored from the same file again."""
     with stage(logs, 1, 2, encrypted=encrypted) as swarm:
+        swarm.on("m1", "network create idle")
         backup = _back_up(swarm, "m1", logs)
+        if encrypted:  # only a worker's record remains of this
+            swarm.on("m1", "service create -q --name brief --network idle host sleep 1d")
+            swarm.on("m1", "network update --opt encrypted idle")
+            swarm.on("m1", "service rm brief")
         for _ in range(2):
             swarm.kill("m1")
             _start_empty(swarm, "m1")
             swarm.start_clock()
             _restore(swarm, "m1", f"--keep-workers {backup}")
             swarm.await_recovery("m1")
+            swarm.await_forward_secrecy("m1")
+            swarm.until("m1", "network inspect idle", f'"Encrypted": {str(encrypted).lower()}')
         return swarm.outcome
 
 

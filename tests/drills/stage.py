@@ -25,6 +25,8 @@ from swarmnet.lab import Lab, running
 TIMEOUT_S: Final = 600.0  # only a failing drill waits this long
 _SLEEP: Final = "sleep 86417"
 """The command of every task. Task processes are counted by it."""
+_LIST_EPOCHS: Final = "od -An -j32 -w40 -tu8 --endian=big | cut -c-21"
+"""Prints the epoch numbers in a worker's file of pair keys, without the keys."""
 _READY: Final = {"Ready"}
 _TRANSIENT: Final = (
     "the connection to the manager is closed",
@@ -191,6 +193,19 @@ class Stage:
         self.outcome.lost = sorted(self._acknowledged - {row["Name"] for row in swarm.rows("network ls")})
         eventually(lambda: self._processes() == self._count, "each task runs once", TIMEOUT_S)
         self.outcome.twice = max(self._processes() - self._count, 0)
+
+    def await_forward_secrecy(self, host: str) -> None:
+        """Wait until the workers of an encrypted drill have a pair key for the only epoch of `net`."""
+        swarm = RetryingSwarm(self.lab, host)
+
+        def has_pair_keys() -> bool:
+            (key,) = (row for row in swarm.rows("key ls") if row["Name"] == "net")
+            script = f"find /run/swarmnet -name '{key['ID']}*.keys' | xargs -r {_LIST_EPOCHS}"
+            saved = (self.shell(each, script) for each in set(self._running(swarm).values()))
+            return all(key["Epochs"] in each.split() for each in saved)
+
+        if self._encrypted:
+            eventually(has_pair_keys, "no worker encrypts with its boot key", TIMEOUT_S)
 
     def _await_tasks(self, swarm: Swarm) -> None:
         def all_run() -> bool:

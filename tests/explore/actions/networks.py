@@ -110,11 +110,12 @@ class EncryptNetwork(Action):
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         networks = {**model.networks, "ingress": model.ingress}
         name = dice.pick(name for name, each in networks.items() if each and not each.encrypted)
-        yield f"{self.verb} {name}" + " --detach" * bool(model.faults or dice.chance(0.7))
+        detaches = not model.can_finish_encrypting(name) if model.faults else dice.chance(0.7)
+        yield f"{self.verb} {name}" + " --detach" * detaches
 
     def expect(self, model: Model, name: str, detach: str = "") -> None:
         require(network := model.ingress if name == "ingress" else model.networks.get(name))
-        require(model.setup.esp and not network.encrypted and (detach or not model.faults))
+        require(model.setup.esp and not network.encrypted and (detach or model.can_finish_encrypting(name)))
         require(not model.changes.narrowed)  # the manual refuses a host whose MTU is too small
         network.encrypted = True
 

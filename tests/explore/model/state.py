@@ -6,6 +6,7 @@ import pickle
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import product
 from typing import Final, NamedTuple
 
 ATTACHED: Final = "@attached"
@@ -263,6 +264,8 @@ class Changes:
     """The faults at any time."""
     ports: set[PortKey] = field(default_factory=set)
     """The ports that were published at any time."""
+    reached: set[tuple[str, str]] = field(default_factory=set)
+    """Each worker and network on which it may have had a task at any time."""
     rotated: set[str] = field(default_factory=set)
     """The networks whose keys were told to rotate. An empty string stands for all keys."""
     faulty: set[str] = field(default_factory=set)
@@ -363,6 +366,19 @@ class Model:
         stateless = ((name, e) for name, e in self.services.items() if not (e.volume or e.stateful))
         return [name for name, each in stateless if self.fits_elsewhere(each, host)]
 
+    def can_finish_encrypting(self, name: str) -> bool:
+        """Report whether all faults are stopped workers that the leader knows to lack the network."""
+        if not self.faults:
+            return True
+        if name not in self.networks or self.networks[name].attachable or self.changes.evicted:
+            return False
+        return self.setup.managers == 1 and all(  # a new leader knows only the workers that it has heard
+            (each.kind is Kind.OFF or each.daemon == "worker")
+            and each.host in self.setup.remote_workers
+            and (each.host, name) not in self.changes.reached
+            for each in self.changes.faults
+        )
+
     def task_count(self, service: Service) -> int:
         return len(self.eligible(service)) if service.replicas is None else service.replicas
 
@@ -401,6 +417,7 @@ class Model:
             if each.restart_limit is not None and self.changes.narrowed:  # a rejected task uses an attempt
                 require(self.changes.spares(name) and not self.changes.rebooted)
         for each in self.workloads.values():
+            self.changes.reached.update(product(self.eligible(each), each.networks))
             require(not (each.stateful and each.start_first))
             require(not (each.is_limited and each.replicas is None))  # one task could stay pending
             require(not (each.is_pinned and each.has_host_port))  # two slots may have their data on one node

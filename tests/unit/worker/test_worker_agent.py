@@ -53,6 +53,7 @@ class Kernel:
         self.repairs: dict[str, str] = {}
         self.conflicts = ""
         self.rollback = 0
+        self.leftovers: frozenset[str] = frozenset()
         self.with_clients: set[str] = set()
 
     async def apply(self, desired: Desired) -> Report:
@@ -96,6 +97,7 @@ class Kernel:
             failed,
             unpublished=self.unpublished,
             disconnected=self.disconnected,
+            namespaces=self.leftovers,
         )
 
 
@@ -301,6 +303,18 @@ async def test_a_task_gets_its_network_first_and_then_starts(bench: Bench) -> No
     assert (spec.name, spec.namespace) == ("web.1", Path("/run/netns", TASK))
     assert statuses[TASK].state == types.TASK_STATE_RUNNING
     assert {each.scope: each.sending for each in report.scopes} == {"gossip": 1, NET: 1}
+
+
+async def test_inventory_has_networks_that_are_no_longer_assigned(bench: Bench) -> None:
+    switched, empty = assigned(task(NET), encrypted=False), assigned()
+    switched.networks[0].network.encrypting.phase = types.ROTATION_PHASE_SWITCH
+    await bench.after(switched)
+    empty.inventory_tag, bench.kernel.leftovers = 7, frozenset({"sn-left"})
+    _, report = await bench.after(empty)
+    assert report.inventory == dispatcher.Inventory(tag=7, namespaces=["sn-left"], switched=[NET])
+    bench.kernel.broken = OSError("no memory")
+    _, report = await bench.after(empty)
+    assert report.inventory == dispatcher.Inventory(switched=[NET])
 
 
 async def test_confirmation_waits_for_the_newest_assignment(

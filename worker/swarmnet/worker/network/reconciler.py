@@ -14,11 +14,11 @@ from typing import Final, Protocol
 
 import structlog
 
-from swarmnet.api.v1.dispatcher_pb2 import KeyReport, NodeNotice
+from swarmnet.api.v1.dispatcher_pb2 import Inventory, KeyReport, NodeNotice
 from swarmnet.api.v1.types_pb2 import CONDITION_KIND_TUNNEL_FAILED, Network, NodeCondition
 from swarmnet.core.errors import SwarmnetError, one_line
 from swarmnet.core.ids import service_mark
-from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.datapath.desired import Desired, network_name
 from swarmnet.core.network.dns_names import View, Zone
 from swarmnet.core.network.encrypting import Stage, needs_esp, stage_of
 from swarmnet.core.network.endpoints import Endpoint, number_of, signed_names
@@ -462,6 +462,7 @@ class NetworkReconciler:
         )
         self._epoch_pair_keys.add_to(keys)
         self._add_steps(keys, report)
+        keys.inventory.CopyFrom(self._inventory(assignment, report))
         statuses = {each.id: self._sandbox_status(assignment, each, report, error) for each in sandboxes}
         self._namespaces.keep_only(statuses)
         failures = {id_: each.error for id_, each in report.networks.items() if each.error}
@@ -477,7 +478,14 @@ class NetworkReconciler:
             if (network := report.networks.get(scope.scope)) is not None:
                 scope.step, scope.obstacle = network.step, one_line(network.obstacle)
                 scope.heard.extend(sorted(heard.get(scope.scope, ())))
-                scope.switched = scope.scope in self._switched.refused
+                scope.switched = scope.scope in self._switched.refused  # for managers before 0.6.0
+
+    def _inventory(self, assignment: NetworkAssignment, report: Report) -> Inventory:
+        inventory = Inventory(switched=self._switched.ids())
+        if report.namespaces is not None:
+            inventory.tag = assignment.inventory_tag
+            inventory.namespaces[:] = sorted(report.namespaces - set(map(network_name, assignment.networks)))
+        return inventory
 
     def _sandbox_status(
         self, assignment: NetworkAssignment, sandbox: Sandbox, report: Report, pass_error: str

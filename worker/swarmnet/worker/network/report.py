@@ -63,6 +63,7 @@ class Report:
     lost_keys     the IDs of the networks whose traffic waits for a key rotation, because SAs were lost
     conflicts     a summary of new conflicts over published ports, which are already logged
     balanced      the IP versions whose virtual IPs are translated; None if the pass did not get that far
+    namespaces    the names of all networks in the kernel, desired or not; None if they are unknown
     """
 
     networks: dict[str, NetworkReport] = field(default_factory=dict)
@@ -76,6 +77,7 @@ class Report:
     gateway: str = ""
     disconnected: frozenset[str] = frozenset()
     lost: frozenset[str] = frozenset()
+    namespaces: frozenset[str] | None = field(default=None, compare=False)
 
     def gateway_of(self, sandbox_id: str) -> str:
         """Return the address at which a sandbox reaches this host, or "" if it has no egress."""

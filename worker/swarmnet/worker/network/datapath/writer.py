@@ -268,7 +268,8 @@ class Writer:
         resources = self._resources(desired, host)
         if resources.address_refusal and not resources.underlay_mtu:  # nothing can be laid out
             self._restore_guards(desired)
-            return all_failed(desired, resources.address_refusal)
+            present = frozenset(self._cached_layout().networks)
+            return replace(all_failed(desired, resources.address_refusal), namespaces=present)
         is_first = self._programmed is None
         self.egress_rules.release(desired.sandboxes)
         obstacles = encryption_refusals(desired, resources, self._cached_layout())
@@ -411,6 +412,7 @@ class Writer:
             gateway=bridge.addresses[0].partition("/")[0] if bridge and bridge.addresses else "",
             disconnected=disconnected(failed, self._cached_layout()),
             lost=gone,
+            namespaces=frozenset(self._cached_layout().networks),
             balanced=self._balancers.ip_versions(),
         )
 
