@@ -6,12 +6,13 @@ import pytest
 from tests.unit import local_raft as local
 from tests.unit.cli.commands import test_policy
 from tests.unit.docker_gateway import serving
+from tests.unit.rewording import reword
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.errors import Cause, FailedPrecondition
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.orchestrator.access_changes import describe_service_changes
@@ -147,3 +148,16 @@ def test_widened_port_is_described(change, reach):
     specs = (types.ServiceSpec(name="web", endpoint={"ports": [each]}) for each in (port, port | change))
     expected = f"service web now publishes port {reach}; it was on 10.0.0.1 for 10.0.0.0/8"
     assert describe_service_changes(*specs) == ([expected] if reach else [])
+
+
+def test_reworded_addition_is_no_warning(run, monkeypatch):
+    reword(monkeypatch)
+    run("service create -d --name api --network front host true")
+    run("network update --policy learn front")
+    assert "web:80" not in run("service update -d --allow-from-add web:80 api").err
+    assert "web:80" in run("service update -d --allow-from-rm web:80 api").err
+
+
+def test_reworded_unknown_question_means_an_older_worker(run, answers):
+    answers["node-w2"].error, answers["node-w2"].cause = "any words", Cause.UNKNOWN_QUESTION
+    assert W2_IS_LATE + "workers before" in run("network update --policy enforce front").err

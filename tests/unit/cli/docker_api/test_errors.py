@@ -8,6 +8,7 @@ from typing import Any, Final
 import pytest
 from tests.unit.control_api import make_swarm
 from tests.unit.docker_gateway import Docker, serving
+from tests.unit.rewording import reword
 
 from swarmnet.core.docker.http_errors import with_docker_commands
 
@@ -154,3 +155,21 @@ async def test_hints_use_docker_commands(docker: Docker) -> None:
 )
 def test_command_in_a_hint_is_translated_only_if_docker_has_it(original: str, expected: str) -> None:
     assert with_docker_commands(original) == expected
+
+
+async def test_answers_do_not_depend_on_the_managers_wording(docker, monkeypatch):
+    now = (await docker.get("/services/shop")).body["Version"]["Index"]
+    path = f"/services/shop/update?version={now}"
+    on_host = WEB | {"TaskTemplate": HOST | {"Networks": [{"Target": "host"}]}}
+    before = await docker.post(path, on_host)
+    reword(monkeypatch)
+    assert (await docker.post(path, on_host)).body == before.body
+    for change in ({"Name": "b"}, GLOBAL):
+        assert (await docker.post(path, WEB | change)).status == 501
+
+
+async def test_missing_network_is_not_mistaken_for_the_service(docker):
+    now = (await docker.get("/services/shop")).body["Version"]["Index"]
+    spec = WEB | {"TaskTemplate": HOST | {"Networks": [{"Target": "shop_back"}]}}
+    answer = await docker.post(f"/services/shop/update?version={now}", spec)
+    assert answer.body["message"].startswith("network shop_back not found")

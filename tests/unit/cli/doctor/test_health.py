@@ -336,3 +336,9 @@ def test_the_fallback_counts_only_while_probes_find_no_cut_path() -> None:
     assert host_checks._firewalled_host(["worker"], {"worker": worker}).fallback
     worker.conditions.add(kind="CONDITION_KIND_BLOCKED", transport="TRANSPORT_ESP")
     assert not host_checks._firewalled_host(["worker"], {"worker": worker}).fallback
+
+
+@pytest.mark.parametrize(("hint", "coded"), [("any words", True), ("network setup is incomplete: x", False)])
+def test_incomplete_networking_is_a_problem_with_any_manager(hint, coded):
+    swarm = make_swarm(services=[control.ServiceView(hints=[hint], network_hints=[hint] if coded else [])])
+    assert hint in problems_of(swarm)["task networks"]

@@ -37,6 +37,7 @@ from swarmnet.core.limits import RETIRE_GRACE_S
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.orchestrator.task_reasons import NetworkHint
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
@@ -553,4 +554,7 @@ async def test_node_hints_are_returned_with_tasks_and_services(swarm: Store) -> 
     tasks = await api.ListTasks(control.ListTasksRequest(), NO_CONTEXT)
     assert dict(tasks.hints) == {"t1": "nothing listens", "t2": "nothing listens"}
     (service,) = (await api.ListServices(control.ListRequest(names=["web"]), NO_CONTEXT)).services
-    assert list(service.hints) == ["nothing listens"]
+    assert (list(service.hints), list(service.network_hints)) == (["nothing listens"], [])
+    api = Control(replace(here, hint=lambda task: NetworkHint("any words")))
+    (service,) = (await api.ListServices(control.ListRequest(names=["web"]), NO_CONTEXT)).services
+    assert list(service.network_hints) == ["any words"]

@@ -11,10 +11,12 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import Bench, new_worker, running
 from tests.unit.obedient_worker import LOCAL_PEER, ObedientWorker
+from tests.unit.rewording import reword
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
+from swarmnet.core.identity.node_status import has_left, is_refused
 from swarmnet.manager.dispatcher.admission import NEW_REASON_S, QUIET_S, RETURN_S
 from swarmnet.manager.dispatcher.registration import DataPathAddresses
 from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
@@ -401,3 +403,14 @@ async def test_refusal_of_a_manager_is_cleared_also_by_the_next_leader(bench: Be
     bench.now += QUIET_S
     bench.service._watch.wake()
     await bench.until(lambda: not bench.node(1).message)
+
+
+async def test_reworded_refusal_and_departure_keep_their_meaning(bench, monkeypatch):
+    reword(monkeypatch)
+    worker = bench.worker(1)
+    await worker.until(lambda a: True)
+    worker.say(leave=dispatcher.Leave())
+    bench.service.admission.record_refusal("node-w2", InvalidArgument("why"))
+    await bench.until(lambda: bench.node(1).message and bench.node(2).message)
+    assert has_left(bench.node(1))
+    assert is_refused(bench.node(2))

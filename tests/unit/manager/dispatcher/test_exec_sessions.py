@@ -20,7 +20,7 @@ from tests.unit.manager_listeners import AS_CLIENT, AS_WORKER, WORKER
 from swarmnet.api.v1 import control_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
-from swarmnet.core.errors import FailedPrecondition, NotSupportedHere, SwarmnetError, Unavailable
+from swarmnet.core.errors import Cause, FailedPrecondition, NotSupportedHere, SwarmnetError, Unavailable
 from swarmnet.host.node.channel import node_channel
 from swarmnet.manager.dispatcher.exec_sessions import ExecSessions
 from swarmnet.manager.server.identity import current_caller
@@ -63,7 +63,7 @@ class Swarm:
     def __init__(self, pair: Pair) -> None:
         self.pair = pair
         self.program = Echo()
-        self.refusal = ""
+        self.refusal = self.cause = ""
         self.workers = {WORKER}
         self.sessions = ExecSessions(self.ask, lambda node_id: node_id in self.workers)
         pair.leader.answers.ExecSession = self.talk  # type: ignore[attr-defined]
@@ -77,7 +77,7 @@ class Swarm:
     ) -> dict[str, dispatcher.Answer]:
         if not self.refusal:
             await self.worker.begin(question.exec)
-        return {node_id: dispatcher.Answer(error=self.refusal) for node_id in node_ids}
+        return {node_id: dispatcher.Answer(error=self.refusal, cause=self.cause) for node_id in node_ids}
 
     async def start(self, spec: ExecSpec) -> Any:
         return self.program
@@ -215,6 +215,7 @@ async def test_unread_output_blocks_the_program(swarm: Swarm) -> None:
 @pytest.mark.parametrize(
     ("text", "error"),
     [
+        ("the manager at m1 is of an earlier release, which cannot do this", NotSupportedHere),
         ("no such user", FailedPrecondition),
         ("this node's swarmnet-worker does not know that question", NotSupportedHere),
     ],
@@ -222,4 +223,11 @@ async def test_unread_output_blocks_the_program(swarm: Swarm) -> None:
 async def test_workers_refusal_reaches_the_operator(swarm: Swarm, text: str, error: type[Exception]) -> None:
     swarm.refusal = text
     with pytest.raises(error):
+        await anext(swarm.sessions.talk("w1", ExecSpec(), nothing()))
+
+
+@pytest.mark.parametrize("cause", [Cause.UNKNOWN_QUESTION, Cause.OLDER_MANAGER])
+async def test_older_release_is_recognized_by_its_cause(swarm, cause):
+    swarm.refusal, swarm.cause = "any words", cause
+    with pytest.raises(NotSupportedHere):
         await anext(swarm.sessions.talk("w1", ExecSpec(), nothing()))

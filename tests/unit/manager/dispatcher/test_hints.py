@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import assigned, running
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.task_display import shown_state
+from swarmnet.core.orchestrator.task_reasons import NetworkHint
 from swarmnet.core.schema import new_state
 from swarmnet.manager.dispatcher.hints import Hints
 
@@ -73,3 +76,33 @@ async def test_worker_is_awaited_until_it_reports_its_tasks_in_this_session() ->
         worker.hang_up()
         await worker.ended()
         assert not bench.service.has_reported("node-w1")
+
+
+@pytest.mark.parametrize(
+    ("hint", "flag", "expected"),
+    [("any words", True, True), ("network setup is incomplete: x", False, True), ("deaf", False, False)],
+)
+def test_incomplete_networking_is_recognized_from_any_release(hint, flag, expected):
+    local.fill(state := new_state(), first := task("t1", "node-w1"))
+    hints = Hints(state)
+    hints.update("node-w1", [dispatcher.TaskStatus(task_id="t1", hint=hint, network_incomplete=flag)])
+    assert isinstance(hints.of(first), NetworkHint) is expected
+
+
+async def test_reported_reason_is_stored_and_not_sent_back():
+    async with running() as bench:
+        await bench.put(assigned("t1", "node-w1"))
+        worker = bench.worker(1)
+        await worker.until(lambda assignment: len(assignment.tasks) == 1)
+        starting = dispatcher.TaskStatus(
+            task_id="t1",
+            state=types.TASK_STATE_PREPARING,
+            message="any words",
+            reason=types.TASK_REASON_STARTING,
+        )
+        worker.say(tasks=dispatcher.TaskReport(statuses=[starting]))
+        await bench.until(lambda: bench.task("t1").message)
+        assert shown_state(bench.task("t1")) == "Starting"
+        await bench.put(assigned("t2", "node-w1"))
+        sent = await worker.until(lambda assignment: len(assignment.tasks) == 2)
+        assert not any(each.task.reason or each.task.message_crc for each in sent.tasks)

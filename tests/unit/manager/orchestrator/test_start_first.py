@@ -86,6 +86,7 @@ def test_waiting_task_names_its_predecessor() -> None:
     local.settle(state, *LOOPS)
     (new,) = (each for each in local.tasks(state) if each.meta.id != old.meta.id)
     assert new.message == f"waits until task {old.meta.id} has stopped"
+    assert new.reason == types.TASK_REASON_PREDECESSOR
     work(state, NOW)
     local.settle(state, *LOOPS)
     (new,) = local.tasks(state)

@@ -63,6 +63,7 @@ def test_stop_first_waits_until_the_old_task_has_ended() -> None:
     (new,) = [t for t in local.tasks(state) if t.meta.id != old.meta.id]
     assert (new.state, new.node_id) == (types.TASK_STATE_PENDING, "")
     assert new.message == f"waits until task {old.meta.id} has stopped"
+    assert new.reason == types.TASK_REASON_PREDECESSOR
     local.report(state, old.meta.id, types.TASK_STATE_SHUTDOWN)
     local.settle(state, *LOOPS)
     assert local.tasks(state)[0].state == types.TASK_STATE_ASSIGNED

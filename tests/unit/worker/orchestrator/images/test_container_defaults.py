@@ -137,6 +137,7 @@ async def test_starting_task_shows_its_checks_output_and_can_be_entered(bench: B
     check.start_interval.FromMilliseconds(100)
     bench.start("sleep", "infinity", health=check)
     await bench.until(lambda: bench.status().message == "not healthy yet: no database")
+    assert bench.status().reason == types.TASK_REASON_STARTING
     assert bench.status().state == types.TASK_STATE_PREPARING
     await bench.executor.execute(TASK, ["touch", "/tmp/ready"])
     assert (await bench.reached(types.TASK_STATE_RUNNING)).message == ""

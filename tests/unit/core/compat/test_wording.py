@@ -1,0 +1,103 @@
+"""Decisions follow reason codes, and the released texts where an older peer gives no code."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core import status
+from swarmnet.core.compat import wording
+from swarmnet.core.docker.http_errors import status_of
+from swarmnet.core.errors import Cause, FailedPrecondition, NotFound
+from swarmnet.core.identity.node_status import has_left, is_refused, set_node_message
+from swarmnet.core.orchestrator.slots.nodes import Presence, presence_of
+from swarmnet.core.orchestrator.task_reasons import reason_of, set_task_message
+
+
+def test_texts_that_older_releases_match_are_unchanged():
+    assert {name: text for name, text in vars(wording).items() if name.isupper() and name[0] != "_"} == {
+        "NODE_LEFT": "it left the swarm",
+        "NODE_REFUSED": "refused: ",
+        "TASK_PULLING": "pulling image",
+        "TASK_STARTING": "not healthy yet",
+        "TASK_RESTART_DELAY": "waits for its restart delay",
+        "NETWORK_INCOMPLETE": "network setup is incomplete: ",
+        "UNKNOWN_QUESTION": "this node's swarmnet-worker does not know that question",
+        "OLDER_MANAGER": "is of an earlier release, which cannot do this",
+        "NO_RENAMING": "renaming services is not supported",
+        "NO_MODE_CHANGE": "service mode change is not allowed",
+        "NOT_LOCKED": "swarm is not locked",
+        "NETWORK_NOT_FOUND": "network {} not found",
+        "SERVICE_CHANGE": "service {} {}",
+        "GAINS": "gains",
+    }
+
+
+@pytest.mark.parametrize("later", ["", "no heartbeat for 15 s"])
+def test_departure_is_void_once_an_older_manager_rewrites_the_message(later):
+    node = types.Node(state=types.NODE_STATE_DOWN)
+    set_node_message(node, "any words", types.ABSENCE_LEFT)
+    assert (has_left(node), presence_of(node)) == (True, Presence.GONE)
+    node.message = later
+    assert (has_left(node), presence_of(node)) == (False, Presence.DOWN)
+
+
+def test_older_managers_message_replaces_the_codes():
+    node = types.Node(state=types.NODE_STATE_DOWN)
+    set_node_message(node, "any words", types.ABSENCE_LEFT, refused=True)
+    assert (has_left(node), is_refused(node)) == (False, True)
+    node.message = "it left the swarm"
+    assert (has_left(node), is_refused(node)) == (True, False)
+    node.message = "refused: why"
+    assert (has_left(node), is_refused(node)) == (False, True)
+    set_node_message(node, "it left the swarm")
+    assert not has_left(node)
+
+
+@pytest.mark.parametrize(
+    ("reason", "released"),
+    [
+        (types.TASK_REASON_PULLING, "pulling image: 1.0/2.0 MB"),
+        (types.TASK_REASON_STARTING, "not healthy yet: refused"),
+        (types.TASK_REASON_RESTART_DELAY, "waits for its restart delay"),
+        (types.TASK_REASON_PREDECESSOR, "waits until task t1 has stopped"),
+    ],
+)
+def test_task_reason_follows_the_last_writer(reason, released):
+    task = types.Task(after="t1", message=released)
+    assert reason_of(task) == reason
+    set_task_message(task, "any words", reason)
+    assert reason_of(task) == reason
+    task.message = "no suitable node"
+    assert reason_of(task) == types.TASK_REASON_UNSPECIFIED
+
+
+@pytest.mark.parametrize(
+    ("cause", "released", "http"),
+    [
+        (Cause.IMMUTABLE_FIELD, "renaming services is not supported", 501),
+        (Cause.IMMUTABLE_FIELD, "service mode change is not allowed", 501),
+        (Cause.NOT_LOCKED, "swarm is not locked", 409),
+    ],
+)
+def test_docker_status_follows_the_cause_even_of_a_shortened_error(cause, released, http):
+    refusal = status.refusal_of(FailedPrecondition("x" * 9000).with_details(cause=cause, ref="x" * 9000))
+    assert len(refusal.trailers[0][1]) < 4000
+    assert status_of(status.error_in(refusal.trailers)) == http
+    assert status_of(FailedPrecondition(released)) == http
+
+
+def test_missing_object_is_known_from_any_release():
+    coded = NotFound("no such thing: ").with_details(kind="network", ref="host")
+    for error in coded, NotFound("network host not found"):
+        assert wording.is_missing(error, "host")
+        assert wording.is_missing_network(error, "host")
+        assert not wording.is_missing(error, "thing")
+        assert not wording.is_missing_network(error, "bridge")
+        assert not wording.ignored_log_refs(error)
+    assert wording.ignored_log_refs(NotFound("no such task or service: "))
+
+
+def test_older_managers_additions_are_recognized():
+    assert wording.is_addition("service db gains the allow-from rule web:80", "db")
+    assert not wording.is_addition("service db regains the allow-from rule web:80", "db")
