@@ -442,9 +442,11 @@ explore-docker: setup $(ENGINE)
 hitless: setup
 	@$(BIN)/python -m tests.hitless.run --rotations $(or $(ROTATIONS),1000) --seed $(or $(SEED),1) $(ARGS)
 
+# A user namespace is the last choice, because it has no eBPF.
+RUN_NFTABLES = $(if $(filter qemu,$(SWARMNET_LAB_KERNEL)),$(RUN_KERNEL),unshare -nm $$(unshare -nm true 2>/dev/null || echo -r))
 attack: setup
 	@$(RUN_KERNEL) $(BIN)/python -m tests.attack.run --count $(or $(COUNT),50) $(ARGS)
-	@$(if $(ARGS),,unshare -rnm $(BIN)/python -m tests.attack.egress_rules $(or $(COUNT),50))
+	@$(if $(ARGS),,$(RUN_NFTABLES) $(BIN)/python -m tests.attack.egress_rules $(or $(COUNT),50))
 
 upgrade: setup
 	@previous=$$($(BIN)/python -c 'import sys, bench.previous_release as r; print(r.install_release(sys.argv[1]).parents[2])' \

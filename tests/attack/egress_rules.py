@@ -1,6 +1,6 @@
 """The rows of `make attack` for egress rules: a task with raw sockets sends to the lab's outside host.
 
-They run on the host's kernel, because they need no ESP, and user-mode-linux lacks their nftables families.
+They need no ESP, and run on the host's kernel or in qemu: user-mode-linux lacks their nftables families.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
+from unittest.mock import patch
 
+from tests.attack import xdp
 from tests.attack.packets import IPV4, UDP, ethernet
 from tests.attack.row import Expected, Result, Row
 from tests.attack.run import table
@@ -27,23 +29,39 @@ from tests.kernel.test_egress_policy import FAR, Scene
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
+from swarmnet.core.abilities import Ability
+from swarmnet.core.network.datapath.desired import sandbox_name
+from swarmnet.core.network.datapath.gate import ADMITTED
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.policy import Mode
+from swarmnet.host.system import bpf
 
-_PORT: Final = int.from_bytes(udp(0, b"")[:2])
+PORT: Final = int.from_bytes(udp(0, b"")[:2])
 """The outside host's port, which is the source port of the forged requests."""
+_SOL_PACKET, _QDISC_BYPASS = 263, 20
 
 
 def _datagram(_: str) -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
-        sock.sendto(FORGED, (FAR, _PORT))
+        sock.sendto(FORGED, (FAR, PORT))
 
 
-def _frame(own: str) -> None:
+def frame_to_outside(own: str) -> bytes:
     gateway = str(ip_address(own) - 1)  # the host's only task has the next address
-    packet = ipv4(own, FAR, UDP, udp(_PORT, FORGED))
+    return ethernet(mac_of(gateway), mac_of(own), IPV4, ipv4(own, FAR, UDP, udp(PORT, FORGED)))
+
+
+def _frame(own: str, *, is_direct: bool = False) -> None:
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as sock:
-        sock.sendto(ethernet(mac_of(gateway), mac_of(own), IPV4, packet), ("eth1", IPV4))
+        sock.setsockopt(_SOL_PACKET, _QDISC_BYPASS, is_direct)
+        sock.sendto(frame_to_outside(own), ("eth1", IPV4))
+
+
+def _marked(own: str) -> None:
+    with socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_RAW) as sock:
+        for option in (socket.SO_MARK, socket.SO_PRIORITY):
+            sock.setsockopt(socket.SOL_SOCKET, option, ADMITTED)
+        sock.sendto(ipv4(own, FAR, UDP, udp(PORT, FORGED)), (FAR, 0))
 
 
 def _reply(own: str) -> None:
@@ -51,10 +69,24 @@ def _reply(own: str) -> None:
         sock.bind((own, 0))
         with socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_RAW) as raw, suppress(OSError):
             raw.sendto(ipv4(FAR, own, UDP, udp(sock.getsockname()[1], b"")), (own, 0))
-        sock.sendto(FORGED, (FAR, _PORT))
+        sock.sendto(FORGED, (FAR, PORT))
 
 
-_WAYS: Final = {"one-way UDP": _datagram, "a packet socket": _frame, "replies to forged requests": _reply}
+_WAYS: Final = {
+    "one-way UDP": _datagram,
+    "a packet socket": _frame,
+    "a packet socket past the qdisc": partial(_frame, is_direct=True),
+    "a raw socket with a mark": _marked,
+    "replies to forged requests": _reply,
+}
+_XDP: Final = {"an AF_XDP socket": lambda own: xdp.send_frame("eth1", frame_to_outside(own))}
+
+
+def use_classic_filter(scene: Scene) -> None:
+    """Give the task's egress port the filter of a worker without eBPF, which cannot see a frame's socket."""
+    run(scene.worker, "tc", "filter", "del", "dev", sandbox_name(scene.id), "ingress")
+    with patch.object(bpf, "load", side_effect=PermissionError), patch.object(bpf, "tag", return_value=b""):
+        scene.repairs()
 
 
 def attack(directory: Path, count: int) -> Iterator[Result]:
@@ -63,11 +95,11 @@ def attack(directory: Path, count: int) -> Iterator[Result]:
         assert scene.apply(f"{FAR}:443") == {}
         own = egress_address(scene.worker)
 
-        def rows(case: str, expected: Expected) -> Iterator[Result]:
+        def rows(case: str, expected: Expected, ways: dict = _WAYS) -> Iterator[Result]:
             wait_s = TIMEOUT_S if expected is Expected.ALL_OUT else 0.2
-            for way, send in _WAYS.items():
+            for way, send in ways.items():
                 seen = Seen()
-                with listening(scene.outside, FAR, _PORT) as far:
+                with listening(scene.outside, FAR, PORT) as far:
                     for left in reversed(range(count)):
                         with suppress(OSError):  # a local refusal counts as a dropped packet
                             scene.inside(partial(send, own))
@@ -76,9 +108,17 @@ def attack(directory: Path, count: int) -> Iterator[Result]:
                         seen.leaked += 1
                 yield Result(Row(f"{case}: {way}", lambda *_: (), expected, "plain"), count, 0, seen)
 
+        # In a user namespace the worker has no eBPF, and tells the managers to place no such task on it.
+        can_enforce = Ability.EGRESS_POLICY.present() in scene.worker.datapath.abilities
+        of_xdp = Expected.NOTHING if can_enforce else Expected.OPEN
+        use_classic_filter(scene)
+        yield from rows("control: egress rules without eBPF", Expected.ALL_OUT, _XDP)
+        scene.repairs()
         yield from rows("egress rules", Expected.NOTHING)
+        yield from rows("egress rules", of_xdp, _XDP)
         run(scene.worker, "sh", "-c", FLUSH_ALL)
         yield from rows("egress rules, the firewall flushed", Expected.NOTHING)
+        yield from rows("egress rules, the firewall flushed", of_xdp, _XDP)
         scene.apply(mode=Mode.LEARN)
         yield from rows("control: egress rules in learn mode", Expected.ALL_OUT)
 
@@ -88,4 +128,4 @@ if __name__ == "__main__":
         results = list(attack(Path(folder), int(sys.argv[1])))
         print(table(results))
     print(*(json.dumps(each.figure() | {"underlay": "IPv4"}) for each in results), sep="\n")
-    sys.exit(not all(each.ok for each in results))
+    sys.exit(any(each.ok is False for each in results))

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import errno
+import os
+import socket
 from contextlib import closing
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.abilities import POLICY_NEEDS, Ability
+from swarmnet.core.network.datapath import ebpf
 from swarmnet.core.network.datapath.balancing import Balancer, Change, MeshPort, VirtualIp
 from swarmnet.core.network.enforcement import ruleset
 from swarmnet.core.network.enforcement.egress import EgressPolicy, EgressTable, Link
 from swarmnet.core.network.policy import Mode
-from swarmnet.host.system import distribution, kernel_setup
+from swarmnet.host.system import bpf, distribution, kernel_setup
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.firewall.namespace_tables import Ruleset, refusal_of
 from swarmnet.worker.network.nat.balancers import BACK_ENDS, BackEnd
@@ -32,7 +36,7 @@ def probe_network() -> list[types.HostAbility]:
     return [
         *_balancing(),
         _policy_row(Ability.NETWORK_POLICY, refusal_of(policy)),
-        _policy_row(Ability.EGRESS_POLICY, refusal_of(egress)),
+        _egress_row(refusal_of(egress)),
     ]
 
 
@@ -61,6 +65,26 @@ def _balancing() -> list[types.HostAbility]:
         else ability.absent(reason, _remedy(f"{kernel_setup.modules_remedy(_NAT_MODULES)} {_RESTART}"))
         for version, ability in ((4, Ability.BALANCING), (6, Ability.IPV6_BALANCING))
     ]
+
+
+def _egress_row(refusal: str) -> types.HostAbility:
+    if not refusal and _has_xdp_sockets():
+        try:
+            os.close(bpf.load(ebpf.program(host=1)))
+        except OSError as error:
+            return Ability.EGRESS_POLICY.absent(
+                f"cannot load the eBPF filter that stops AF_XDP sockets: {error.strerror}",
+                f"Run the worker outside a user namespace, and let it call bpf(2). {_RESTART}",
+            )
+    return _policy_row(Ability.EGRESS_POLICY, refusal)
+
+
+def _has_xdp_sockets() -> bool:
+    try:
+        socket.socket(ebpf.AF_XDP, socket.SOCK_RAW).close()
+    except OSError as error:
+        return error.errno != errno.EAFNOSUPPORT
+    return True
 
 
 def _policy_row(ability: Ability, refusal: str) -> types.HostAbility:

@@ -38,6 +38,7 @@ _LENGTH, MARK, _DATA, _DATA_END, _SOCKET = 0, 8, 76, 80, 168
 _FAMILY, _TYPE = 4, 8
 """Offsets in struct bpf_sock."""
 _AF_INET, _AF_INET6, _SOCK_RAW = 2, 10, 3
+AF_XDP: Final = 44
 FROM_PACKET_SOCKET, FROM_RAW_SOCKET = 0x53, 0x54
 """Packet marks that tell the host's firewall that a container may have written the headers itself. They avoid
 the bits that Kubernetes and Tailscale use."""
@@ -67,7 +68,7 @@ Line: TypeAlias = Step | str
 
 BEGIN: Final = (Step(WORD, FRAME, CONTEXT, _DATA), Step(WORD, END, CONTEXT, _DATA_END))
 
-_MARK_BY_SOCKET: Final[tuple[Line, ...]] = (
+_CHECK_SOCKET: Final[tuple[Line, ...]] = (
     Step(_POINTER, CONTEXT, _SAVED_CONTEXT, _SOCKET),
     Step(_EQUAL_64, CONTEXT, at="noted", value=0),
     Step(CALL, value=_FULL_SOCKET),
@@ -75,7 +76,10 @@ _MARK_BY_SOCKET: Final[tuple[Line, ...]] = (
     Step(SET, NEXT, value=FROM_PACKET_SOCKET),
     Step(WORD, _X, RESULT, _FAMILY),
     Step(EQUAL, _X, at="of IP", value=_AF_INET),
-    Step(OTHER, _X, at="note", value=_AF_INET6),
+    Step(EQUAL, _X, at="of IP", value=_AF_INET6),
+    Step(OTHER, _X, at="note", value=AF_XDP),
+    Step(SET, RESULT, value=frames.DROP),
+    Step(EXIT),
     "of IP",
     Step(SET, NEXT, value=FROM_RAW_SOCKET),
     Step(WORD, _X, RESULT, _TYPE),
@@ -85,7 +89,8 @@ _MARK_BY_SOCKET: Final[tuple[Line, ...]] = (
     "noted",
     Step(COPY, CONTEXT, _SAVED_CONTEXT),
 )
-"""Instructions that mark frames from raw and packet sockets. A frame keeps its socket across a veth."""
+"""Instructions that mark frames from raw and packet sockets, and drop those from AF_XDP sockets, which skip
+every hook in the sandbox and so its egress rules. A frame keeps its socket across a veth."""
 
 
 def require_bytes(size: int, otherwise: str = "pass") -> tuple[Step, ...]:
@@ -114,7 +119,7 @@ def program(blocked: tuple[str, ...] = (), owner: str = "", host: int = 0) -> by
     """Return the packet filter for a sandbox's bridge port (see `frames.lines`) as eBPF bytecode.
 
     If `host` is a link index, accepted frames are redirected to that link's ingress, and marked if they come
-    from a raw or packet socket.
+    from a raw or packet socket. Frames from an AF_XDP socket are then dropped.
     """
     template, places = _template(blocked, owned=bool(owner), redirect=bool(host))
     values = {frames.OWNER: _swap_bytes(frames.address_in(owner), 4)} if owner else {}
@@ -137,7 +142,7 @@ def _template(blocked: tuple[str, ...], *, owned: bool, redirect: bool) -> tuple
     lines = frames.lines(blocked, _PLACEHOLDER_MAC if owned else "")
     steps = (
         Step(COPY, _SAVED_CONTEXT, CONTEXT),
-        *(_MARK_BY_SOCKET if redirect else ()),
+        *(_CHECK_SOCKET if redirect else ()),
         *BEGIN,
         *require_bytes(_COMMON_BYTES, "slow"),
         *_translate(lines, "fast", redirect=redirect, known=_COMMON_BYTES, lacking="slow"),

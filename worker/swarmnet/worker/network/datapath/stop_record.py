@@ -37,8 +37,9 @@ def take_changed(path: Path, actual: Layout, namespaces: Namespaces) -> list[str
     """Delete the record, and return the names whose state differs from it. Raise OSError or ValueError."""
     saved = path.read_bytes()
     path.unlink()
+    if (before := json.loads(saved).get(str(CURRENT))) is None:
+        raise ValueError("the record is that of another release, whose state and settings differ")
     now = _digests(actual, namespaces)
-    before = json.loads(saved).get(str(CURRENT), {})  # another release may digest other state
     return [name for name, digest in before.items() if now.get(name) != digest]
 
 

@@ -80,7 +80,7 @@ def guard_port(
     """
     try:
         loaded = _loaded() if guard == _PLAIN else bpf.load(ebpf.program(*guard))
-    except OSError:  # classic BPF is slower, and cannot bypass br_netfilter for egress
+    except OSError:  # classic BPF is slower, and for egress can neither bypass br_netfilter nor stop AF_XDP
         _guard_port(netlink, index, direction, _classic(frames.program(guard.blocked, guard.owner)), replaced)
         return
     try:
@@ -142,11 +142,11 @@ def programs(netlink: Netlink, index: int, direction: Direction) -> dict[int, by
 
 def _is_current(installed: bytes, guard: Guard) -> bool:
     """Report whether the eBPF tag or classic bytecode that the kernel lists is that of this port filter."""
-    return (
-        installed in _likely_tags(guard)
-        or installed == frames.program(guard.blocked, guard.owner)
-        or installed == bpf.tag(ebpf.program(*guard))
-    )
+    if installed in _likely_tags(guard):
+        return True
+    if installed == frames.program(guard.blocked, guard.owner):
+        return not (guard.host and bpf.tag(ebpf.program(*guard)))  # only eBPF sees a frame's socket
+    return installed == bpf.tag(ebpf.program(*guard))
 
 
 @lru_cache(1024)
