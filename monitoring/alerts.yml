@@ -93,7 +93,7 @@ groups:
           summary: "{{ $labels.subject }} from {{ $labels.peer }} does not reach {{ $labels.node }}"
           fix: "Allow {{ $labels.subject }} from {{ $labels.peer }} to {{ $labels.node }} in every firewall between them."
       - alert: SwarmnetTrafficDropped
-        expr: max by (node, kind, subject) (swarmnet_node_condition{kind=~"mtu_too_large|route_overlap|quota|tunnel_failed"})
+        expr: max by (node, kind, subject) (swarmnet_node_condition{kind=~"mtu_too_large|route_overlap|quota|tunnel_failed|plaintext"})
         labels: {severity: warning}
         annotations:
           summary: "Tasks on {{ $labels.node }} lose packets: {{ $labels.kind }} ({{ $labels.subject }})"

@@ -216,3 +216,32 @@ def test_worker_that_missed_the_change_is_named_until_it_returns(swarm):
     assert not inspect(swarm, "net")["Encrypted"]
     lab.start("w3")
     eventually(lambda: inspect(swarm, "net")["Encrypted"], "w3 has caught up")
+
+
+def test_plaintext_of_a_removed_worker_is_reported_until_it_leaves(swarm):
+    """This test comes last, because w3 does not join again."""
+    lab = swarm.lab
+    create_web(swarm)
+    eventually(lambda: len(swarm.running_tasks("web")) == 3, "all tasks run")
+    swarm.ask("swarm update --dispatcher-heartbeat 10s")
+    swarm.ask("node wait --timeout 300s")
+    tasks = {each["Node"]: each for each in swarm.running_tasks("web")}
+    path = lab.network_namespace(lab.host("w3"), sandbox_namespace(tasks["w3"]))
+    lab.kill("w3")
+    assert "w3 is down" in run_cli_on(lab, "m1", "network update --opt encrypted net").err
+    removal = run_cli_on(lab, "m1", "node rm w3")
+    assert (removal.status, removal.out, "plaintext on network net" in removal.err) == (0, "w3\n", True)
+    named = f"problem plaintext {lab.host('w3').address} sends plaintext of encrypted network net to w1"
+    with open_in(path, socket.AF_INET, socket.SOCK_DGRAM) as sender:
+
+        def is_reported():
+            with suppress(OSError):  # once the task has lost its interface
+                sender.sendto(MARKER, (address(tasks["w1"]), 514))
+            return named in status(swarm)
+
+        eventually(is_reported, "status names the sender")
+        verified = run_cli_on(lab, "m1", "encryption verify --format {{.Verdict}} net")
+        assert (verified.status, "IN CLEAR" in verified.out) == (1, True), verified
+        lab.start("w3")
+        eventually(lambda: not is_reported(), "the report clears")
+    swarm.ask("encryption verify net")
