@@ -571,6 +571,7 @@ async def test_a_running_task_whose_ports_are_not_published_stays_on_its_network
     bench.kernel.unpublished = {TASK: "port 80/tcp not published here"}
     statuses, _ = await bench.after(assigned(task(NET)))
     assert statuses[TASK].hint == "network setup is incomplete: port 80/tcp not published here"
+    assert statuses[TASK].network_incomplete
     assert [endpoint.id for endpoint, _ in bench.gossip.published[NET]] == [TASK]
 
 
