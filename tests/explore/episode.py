@@ -45,6 +45,7 @@ INVARIANTS: Final = (
     bystanders.ended_endpoints_stay_gone,
     packets.open_connections_follow_rules,
     egress.rotating_answers_are_allowed,
+    egress.xdp_frames_stay_inside,
     packets.wire_is_encrypted,
     orchestration.nodes_stay_up,
     orchestration.tasks_do_not_fail,

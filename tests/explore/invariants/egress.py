@@ -1,19 +1,26 @@
-"""Invariants of egress rules for a name whose answers rotate (docs/egress-policy.md)."""
+"""Invariants of egress rules: a name whose answers rotate, and AF_XDP sockets (docs/egress-policy.md)."""
 
 from __future__ import annotations
 
+import json
+import select
+import socket
+import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from ipaddress import ip_network
 from typing import Final
 
-from tests.explore.driver.prober import Probe
+from tests.attack import packets, xdp
+from tests.explore.driver.prober import Probe, inside
 from tests.explore.driver.traffic import Connection
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.access import is_internal
 from tests.explore.model.names import Lookup
 from tests.explore.model.routes import ToOutside
-from tests.explore.model.state import OUTSIDE_ADDRESS, ROTATING_NAME, ROTATING_POOL, TARGET_PORTS
+from tests.explore.model.state import ATTACHED, OUTSIDE_ADDRESS, ROTATING_NAME, ROTATING_POOL, TARGET_PORTS
+
+from swarmnet.core.network.endpoints import mac_of
 
 _REPLY_S: Final = 5.0
 _SILENCE_S: Final = 0.3
@@ -52,3 +59,25 @@ def rotating_answers_are_allowed(evidence: Evidence) -> Iterator[str]:
             )
         else:
             probe.close()
+
+
+def xdp_frames_stay_inside(evidence: Evidence) -> Iterator[str]:
+    """No frame from a task's AF_XDP socket reaches the outside host, in any mode."""
+    model, placement = evidence.round.model, evidence.round.after
+    tasks = [
+        e for e in placement.endpoints if e.owner != ATTACHED and not is_internal(model, list(e.addresses))
+    ]
+    if model.setup.emulated or not tasks:
+        return
+    with inside(placement.hosts[0].namespace):
+        server = socket.socket(type=socket.SOCK_DGRAM)
+    with server:
+        server.bind((OUTSIDE_ADDRESS, 0))
+        for task in evidence.sample(tasks, 4):
+            with inside(task.namespace):
+                (route,) = json.loads(subprocess.check_output(["ip", "-j", "route", "get", OUTSIDE_ADDRESS]))
+                ends = route["prefsrc"], *server.getsockname()
+                frame = packets.datagram(*ends, str(task).encode(), to_mac=mac_of(route["gateway"]))
+                xdp.send_frame(route["dev"], frame)
+        while select.select([server], [], [], _SILENCE_S)[0]:
+            yield f"{server.recv(100).decode()}: a frame from an AF_XDP socket reached the outside"
