@@ -80,6 +80,17 @@ def all_lookups(model: Model, placement: Placement) -> Iterator[Lookup]:
                 yield Lookup(source, label, scope, ipv6, _first(answers, ordered=source.owner != ATTACHED))
 
 
+def answer_of_own_servers(client: str, traits: frozenset[str]) -> Answer:
+    """Return the answer for OUTSIDE_NAME if `--dns` names an overlay server that tells the client's address.
+
+    The traits: it names a `virtual` IP, the network is `internal`, the client is `denied` by its policy, and
+    the list is `mixed`, with the outside server second.
+    """
+    if "denied" not in traits:
+        return frozenset([client])
+    return frozenset([OUTSIDE_ADDRESS]) if "mixed" in traits and "internal" not in traits else _EMPTY
+
+
 def _owners(model: Model, label: str) -> list[str]:
     """Return the services or the container that can have this name."""
     if label in ALIASES:

@@ -108,17 +108,17 @@ class Forwarder:
         """
         may_deny = server.address == RESOLVER_ADDRESS or query.name.endswith(".dns.podman")
 
-        def done(response: bytes, _: bool = False) -> None:
+        def done(response: bytes, _is_from_overlay: bool = False) -> None:
             rcode = response[3] & 15 if response else SERVFAIL
             if rcode == NOERROR or (rcode == NXDOMAIN and may_deny):
                 self._finish(query, reply, response, False)
             else:
                 self._ask_upstream(query, view, reply)
 
-        def done_by_udp(response: bytes, _: bool) -> None:
+        def done_by_udp(response: bytes, _is_from_overlay: bool) -> None:
             done(b"" if response and response[2] & _TRUNCATED else response)
 
-        def done_by_tcp(response: bytes, _: bool) -> None:
+        def done_by_tcp(response: bytes, _is_from_overlay: bool) -> None:
             if response:
                 done(response)
             else:  # older versions of aardvark-dns serve only UDP

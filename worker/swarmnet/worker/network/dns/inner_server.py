@@ -55,11 +55,6 @@ class OverlayServer:
         kind = socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM
         with beside(self.anchor):
             sock = socket.socket(family_of(self.address), kind | socket.SOCK_NONBLOCK)
-        # A network is one link. While its interface is down, the host must not route the query onwards.
-        if sock.family == socket.AF_INET:
-            sock.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 1)
-        else:
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, 1)
         return sock, (self.address, 53)
 
 
