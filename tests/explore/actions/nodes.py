@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from tests.explore.actions.action import Action, Dice
+from tests.explore.actions.action import Action, Dice, require_calm
 from tests.explore.actions.containers import ending
 from tests.explore.model.state import Model, host_address, require
 
@@ -63,8 +63,39 @@ class Rejoin(Action):
         else:
             swarm.command("swarm", "leave", on=host)
             swarm.command("node", "rm", "--force", host)
+        self._join(swarm, host)
+
+    def _join(self, swarm: Swarm, host: str) -> None:
         token = swarm.command("swarm", "join-token", "-q", "worker").strip()
         swarm.command("swarm", "join", f"--token={token}", f"{host_address('m1')}:2378", on=host)
+
+
+class Abandon(Rejoin):
+    """`node abandon HOST OTHER before|after` removes a killed worker before or after an encryption begins.
+
+    Its task keeps sending plaintext to the other host. In the end, it joins again.
+    """
+
+    verb, weight = "node abandon", 3
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        require(model.setup.esp)
+        host, other = dice.sample(model.setup.workers, 2)
+        yield from (ending(name) for name, each in model.containers.items() if each.host == host)
+        yield f"{self.verb} {host} {other} {dice.pick(['before', 'after'])}"
+
+    def expect(self, model: Model, host: str, other: str, when: str) -> None:
+        require_calm(model)
+        require(model.setup.esp and not model.drained and host != other and when in ("before", "after"))
+        require(model.setup.behind_router not in (host, other))
+        super().expect(model, host, when)
+
+    def perform(self, swarm: Swarm, host: str, other: str, when: str) -> dict[str, int]:
+        from tests.explore.driver import removals
+
+        removals.abandon(swarm, host, other, encrypts_first=when == "after")
+        self._join(swarm, host)
+        return {"plaintext senders reported": 1}
 
 
 class TransferLeadership(Action):
