@@ -16,10 +16,12 @@ if any(argument.endswith("swarmnet-manager") for argument in sys.orig_argv):
 
     _original = WorkerSession._next_assignment
 
-    def _recorded(session: WorkerSession, assignment: NodeAssignment) -> dispatcher_pb2.ManagerMessage:
+    def _recorded(
+        session: WorkerSession, assignment: NodeAssignment, tag: int
+    ) -> dispatcher_pb2.ManagerMessage:
         raw = message_of(assignment, deltas=True).assignment.SerializeToString()
         with open(os.path.join(os.environ["SWARMNET_TEST_RECORD"], session.node_id), "ab") as file:
             file.write(struct.pack("!I", len(raw)) + raw)
-        return _original(session, assignment)
+        return _original(session, assignment, tag)
 
     WorkerSession._next_assignment = _recorded  # type: ignore[method-assign,assignment]

@@ -153,7 +153,7 @@ class Acknowledgements:
         self._decisive.clear()
         self._changed.update(self._reports)
         self._reports.clear()
-        self.inventories = Inventories(self._state)
+        self.inventories.clear()
         self.pair_keys = PairKeyOffers()
 
     def of(self, scope_id: str) -> Mapping[str, Ack]:

@@ -93,6 +93,11 @@ class Inventories:
         self.end_session(node_id)
         self._workers.pop(node_id, None)
 
+    def clear(self) -> None:
+        self._workers.clear()
+        self._switched.clear()
+        self._without_inventory.clear()
+
     def switched_by(self, network_id: str) -> Collection[str]:
         """Return the ids of the workers that refuse plaintext on a network that is not encrypted."""
         return self._switched.get(network_id, ())

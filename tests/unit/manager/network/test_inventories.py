@@ -66,6 +66,9 @@ class Third(Swarm):
         hello = dispatcher.Hello(hostname="w3", data_path_address="192.0.2.3")
         local.commit(self.state, lambda transaction: register(transaction, W3, hello))
 
+    def reelected(self):
+        self.acks.clear()
+
     def restore(self):
         me = types.Node(meta={"id": "m"}, role=types.ROLE_MANAGER)
         become_only_manager(self.state, me, self.now, self.state.index + 2)
@@ -81,6 +84,7 @@ class Third(Swarm):
         ("assigned reports unassigned reports down", "on"),
         ("reports_as_0_5", "on"),
         ("down", "incomplete"),
+        ("reports reelected down", "incomplete"),
         ("reports assigned unassigned down", "incomplete"),
         ("reports assigned unassigned repeats down", "incomplete"),
         ("reports attaches down", "incomplete"),
