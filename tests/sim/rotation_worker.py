@@ -43,6 +43,7 @@ class SimGateway(EgressGateway):
 
     def __init__(self) -> None:
         self.firewall, self.isolation, self.refusal = None, None, ""
+        self.quotas = {}
         self.subnets = ("172.18.0.0/16", "fd73:6e65:1::/64")
 
     async def update(self, desired: Desired, beside: Firewall | None) -> None:

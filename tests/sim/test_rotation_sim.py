@@ -201,12 +201,11 @@ async def test_each_epoch_has_fresh_pair_keys() -> None:
             seen |= _pair_keys(world)
 
 
-async def test_an_upgraded_swarm_gets_fresh_pair_keys_with_its_next_epoch() -> None:
+async def test_an_upgraded_swarm_gets_fresh_pair_keys_without_a_request() -> None:
     async with scenarios.world(TWO, upgraded=False) as world:
+        assert not _pair_keys(world)
         world.raise_version()
         await world.settles()
-        assert not _pair_keys(world)
-        await _rotated(world)
         assert len(_pair_keys(world)) == len(TWO)
 
 
