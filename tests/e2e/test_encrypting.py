@@ -242,6 +242,8 @@ def test_plaintext_of_a_removed_worker_is_reported_until_it_leaves(swarm):
         eventually(is_reported, "status names the sender")
         verified = run_cli_on(lab, "m1", "encryption verify --format {{.Verdict}} net")
         assert (verified.status, "IN CLEAR" in verified.out) == (1, True), verified
+        for command in "network update --opt encrypted net", "encryption status":
+            assert "sends plaintext of net" in run_cli_on(lab, "m1", command).err
         lab.start("w3")
         eventually(lambda: not is_reported(), "the report clears")
     swarm.ask("encryption verify net")

@@ -111,6 +111,10 @@ REVIEWED: Final = {
     ("cli/doctor/swarm_health.py", "Run `swarmnet info` on that host"): "A worker is down.",
     ("core/network/encrypting.py", "Start that worker."): "The same.",
     (
+        "core/network/encrypting.py",
+        "Wait. If a node stays listed",
+    ): "A restore brought back a removed worker.",
+    (
         "manager/control/nodes.py",
         "Run `swarmnet swarm leave` on it first, or",
     ): "`node rm` of a worker that is up.",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from typing import Final
 
 VARIABLE: Final = "SWARMNET_ERROR_CODES"
@@ -12,9 +11,9 @@ PROBES_MISSED: Final = "PROBES_MISSED"
 _PREFIX: Final = "error-code="
 
 
-def print_code(code: str) -> None:
-    if os.environ.get(VARIABLE):
-        sys.stderr.write(f"{_PREFIX}{code}\n")
+def line_for(code: str) -> str:
+    """Return the line to print, or an empty string unless codes were asked for."""
+    return f"{_PREFIX}{code}" if os.environ.get(VARIABLE) else ""
 
 
 def codes_in(text: str) -> set[str]:

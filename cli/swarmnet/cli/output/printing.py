@@ -201,9 +201,14 @@ def exit_on_errors(errors: Sequence[SwarmnetError]) -> None:
         raise SystemExit(1)
 
 
+def print_code(code: str) -> None:
+    if line := error_codes.line_for(code):
+        echo(line, err=True)
+
+
 def print_error(error: SwarmnetError) -> None:
     echo(f"Error: {error}", err=True)
-    error_codes.print_code(error.details.get("cause") or error.status)
+    print_code(error.details.get("cause") or error.status)
 
 
 def print_pairs(pairs: Iterable[tuple[str, object]], indent: str = "") -> None:

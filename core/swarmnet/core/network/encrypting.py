@@ -76,5 +76,8 @@ def describe_unfinished(network: types.Network) -> tuple[str, str]:
             f"Start that worker. If its host is off for good, run `swarmnet node rm {shlex.quote(down[0])}`."
         )
     else:
-        fix = "Wait. If a node stays listed, run `swarmnet doctor` on its host."
+        fix = (
+            "Wait. If a node stays listed, run `swarmnet doctor` on its host, "
+            "or `swarmnet node rm --force` if it no longer belongs to the swarm."
+        )
     return f"{message}: {causes}" if causes else message, fix

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from swarmnet.core.limits import MAX_CONDITIONS_OF_A_KIND
 
 STOP_TASKS: Final = (
-    "To stop its tasks, run `systemctl start swarmnet-worker` on that host, and then "
-    "`swarmnet swarm leave --worker` unless it has left by itself. Or switch the host off."
+    "To stop its tasks, run `systemctl start swarmnet-worker` on that host. If it cannot reach a manager, "
+    "also run `swarmnet swarm leave --worker`. Or switch the host off."
 )
 """Only a running worker removes its networks. One that reaches a manager learns of its removal and leaves."""
 _MIN_READINGS: Final = 3

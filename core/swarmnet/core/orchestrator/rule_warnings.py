@@ -70,8 +70,8 @@ def _egress_slip(rule: types.EgressRule, before: types.EgressRule | None) -> str
         return ""
     if name.startswith("*.") and is_shared(name[2:]):
         return (
-            f"may allow anyone's server, because unrelated owners get names under {name[2:]}. "
-            "List the names that the service needs instead."
+            "may allow anyone's server, because it overlaps a domain that unrelated owners share. "
+            "Unless one owner has all of these names, list those that the service needs."
         )
     if name == "localhost":
         return "has no effect: localhost is the task itself. For its host, use --host-add NAME:host-gateway."

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -15,8 +15,9 @@ from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
 from swarmnet.cli.output.progress import RETRY_DELAYS_S, Screen
 from swarmnet.core.compat.version import V0_5
-from swarmnet.core.errors import FailedPrecondition, NotAManager, OutcomeUnknown, Unavailable
+from swarmnet.core.errors import FailedPrecondition, NotAManager, OutcomeUnknown, SwarmnetError, Unavailable
 from swarmnet.core.network.encrypting import describe_awaited, describe_unfinished, needs_esp, progress_word
+from swarmnet.core.network.stray_plaintext import STOP_TASKS
 
 _POLL_S: Final = 0.25
 """The nodes that a step waits for are not in the replicated state, so a watch would not show them."""
@@ -74,6 +75,7 @@ def wait_until_encrypted(manager: Manager, network_ids: Sequence[str], limit_s: 
             progress.update(networks)
             screen.show(progress)
             if not (unfinished := [each for each in networks if not each.encrypted]):
+                warn_of_plaintext(manager, [each.name for each in networks])
                 return
             if time.monotonic() >= ends_at or all(map(_waits_for_down_nodes, unfinished)):
                 message, fix = describe_unfinished(unfinished[0])
@@ -82,6 +84,20 @@ def wait_until_encrypted(manager: Manager, network_ids: Sequence[str], limit_s: 
     except KeyboardInterrupt:
         echo("Encryption continuing in background.\nUse `swarmnet status` to check progress.", err=True)
         raise
+
+
+def warn_of_plaintext(manager: Manager, names: Collection[str]) -> None:
+    """Name the hosts outside the swarm from which workers still receive plaintext of these networks."""
+    with suppress(SwarmnetError):  # the command's own result stands, and `status` reports them too
+        views = manager.ListNodes(control.ListNodesRequest()).nodes if names else ()
+        ready = (each.node for each in views if each.node.state == types.NODE_STATE_READY)
+        conditions = (each for node in ready for each in node.capabilities.conditions)
+        found = (e for e in conditions if e.kind == types.CONDITION_KIND_PLAINTEXT and e.network in names)
+        for name, sender in sorted({(each.network, each.peer_address) for each in found}):
+            echo(
+                f"Warning: {sender}, probably a removed node, sends plaintext of {name}. {STOP_TASKS}",
+                err=True,
+            )
 
 
 def _waits_for_down_nodes(network: types.Network) -> bool:

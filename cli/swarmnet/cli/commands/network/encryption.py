@@ -10,12 +10,14 @@ import click
 
 from swarmnet.api.v1 import control_pb2, encryption_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.network.encrypting import warn_of_plaintext
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output import error_codes
 from swarmnet.cli.output.durations import ago
-from swarmnet.cli.output.printing import Listing, Row, echo, table_format_option
+from swarmnet.cli.output.printing import Listing, Row, echo, print_code, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.stray_plaintext import STOP_TASKS
 from swarmnet.core.network.tunnel_totals import sums_in
@@ -143,6 +145,7 @@ def status(session: Session, networks: tuple[str, ...], per_node: bool, format_:
             )
             echo(f"Plaintext dropped: {', '.join(dropped) or _NONE}")
         _report_unresponsive((each.hostname, each.error) for each in answer.nodes if each.error)
+    warn_of_plaintext(session.manager, {each.name for node in answer.nodes for each in node.networks})
 
 
 @encryption.command()
@@ -160,7 +163,11 @@ def verify(session: Session, network: str, format_: str) -> None:
       swarmnet encryption verify my-multi-host-network
     """
     request = control_pb2.VerifyEncryptionRequest(network=network)
-    answer = session.manager.VerifyEncryption(request)
+    try:
+        answer = session.manager.VerifyEncryption(request)
+    except FailedPrecondition:  # one remaining node cannot be verified, but may receive plaintext
+        warn_of_plaintext(session.manager, [network])
+        raise
     rows = sorted(_pair_rows(answer), key=lambda row: (row["From"], row["To"]))
     PAIRS.print(rows, format_=format_)
     unresponsive = [(each.hostname, each.error) for each in answer.nodes if each.error]
@@ -178,7 +185,7 @@ def verify(session: Session, network: str, format_: str) -> None:
         echo(f"Plaintext arrives from {', '.join(senders)}, probably a removed node. {STOP_TASKS}", err=True)
     if unresponsive or not rows or any(row["Verdict"] != "encrypted" for row in rows):
         if (unresponsive or rows) and all(row["Plaintext"] == "0" for row in rows):
-            error_codes.print_code(error_codes.PROBES_MISSED)
+            print_code(error_codes.PROBES_MISSED)
         raise SystemExit(1)
 
 

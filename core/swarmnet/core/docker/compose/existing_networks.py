@@ -47,6 +47,8 @@ def compare_network(
                 hint="Give the network a new `name` in the file, which moves the services to a new network. "
                 f"Or run `swarmnet stack rm {shlex.quote(stack)}` first.",
             )
+        if key == ENCRYPTED:
+            difference += " back: the network stays encrypted"
         yield f"{difference}; give it a new `name` to replace it"
     if needs_esp(network) and ENCRYPTED not in request.options and not encrypts_by_default:
         yield (
