@@ -153,6 +153,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--engine", action="store_true", help="give w1 a Docker engine, and omit ESP")
     parser.add_argument("--labs", type=int, default=len(os.sched_getaffinity(0)), help="labs at once")
     parser.add_argument("--shrink-minutes", type=float, default=5, help="how long to shorten a failing plan")
+    parser.add_argument("--until-failure", action="store_true", help="start no seed after a failure")
     parser.add_argument("--logs", type=Path, default=Path("out/explore"))
     return parser.parse_args()
 
@@ -163,7 +164,7 @@ def main() -> int:
     queue, lock, outcomes = _plans(arguments), threading.Lock(), []
 
     def work(_lab: int) -> None:
-        while time.time() < until:
+        while time.time() < until and not (arguments.until_failure and any(e.failures for e in outcomes)):
             with lock:
                 if (episode := next(queue, None)) is None:
                     return
