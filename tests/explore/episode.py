@@ -19,14 +19,24 @@ from typing import Final
 from tests.explore import plan as plans
 from tests.explore.actions.containers import ending
 from tests.explore.actions.faults import recovery
-from tests.explore.driver import hosts, outside
+from tests.explore.driver import hosts, outside, releases
 from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Failure, Stuck
 from tests.explore.driver.observer import Observer
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Traffic
 from tests.explore.driver.wire import Wire
-from tests.explore.invariants import bystanders, egress, files, kernel, orchestration, packets, reports, slots
+from tests.explore.invariants import (
+    bystanders,
+    cluster,
+    egress,
+    files,
+    kernel,
+    orchestration,
+    packets,
+    reports,
+    slots,
+)
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.history import Round, Step
 from tests.explore.model.state import DOCKER_CONTAINERS, UNABLE_HOST, Model
@@ -50,6 +60,9 @@ INVARIANTS: Final = (
     orchestration.nodes_stay_up,
     orchestration.tasks_do_not_fail,
     orchestration.rotations_finish,
+    cluster.roots_are_replaced,
+    cluster.version_follows_the_oldest_node,
+    cluster.restores_return_to_the_backup,
     slots.tasks_start_once,
     slots.successors_wait,
     slots.slots_find_their_data,
@@ -66,6 +79,8 @@ _SHOWN: Final = 8
 class Episode:
     def __init__(self, lab: Lab, plan: plans.Plan) -> None:
         self.swarm = swarm = Swarm(lab, Model(plan.setup))
+        if plan.setup.previous:
+            releases.form_swarm(swarm)
         outside.start(lab, swarm.server, plan.setup.workers)
         if plan.setup.router:
             outside.forward_published_ports(lab, plan.setup.behind_router)

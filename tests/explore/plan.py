@@ -20,6 +20,7 @@ from typing import Final, Self
 
 from tests.explore.actions import (  # noqa: F401  they register
     absences,
+    cluster,
     containers,
     docker,
     evictions,
@@ -97,13 +98,14 @@ def split(line: str) -> tuple[Action, list[str]]:
 
 def after(model: Model, line: str) -> Model:
     """Return the state to which a line leads, or raise Inapplicable."""
-    model = model.copy()
+    before, model = model, model.copy()
     if line == CHECK:
         model.faults, model.changes = [], Changes()
     else:
         action, words = split(line)
         require(model.serving_manager() or not action.needs_manager)
         action.expect(model, *words)
+        cluster.constrain(before, action.verb, model)
     model.validate()
     return model
 
@@ -117,6 +119,9 @@ def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> P
     for _ in range(3 * setup.engine):
         author.add_any([ACTIONS["docker connect"]])
     author.add([CHECK])
+    while author.model.outdated:
+        if author.add(ACTIONS["upgrade"].draw(author.dice, author.model)):
+            author.add([CHECK] * (not author.model.outdated or author.dice.chance(0.4)))
     for _ in range(rounds - 1):
         author.add_round()
     return Plan(setup, tuple(author.lines)).applicable()

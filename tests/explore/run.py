@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.explore import plan as plans
+from tests.explore.driver import releases
 from tests.explore.driver.clock import Clocks
 from tests.explore.driver.failure import Failure
 from tests.explore.model.state import OUTSIDE, Setup
@@ -65,6 +66,9 @@ def prepare_lab(setup: Setup, folder: Path) -> list[str]:
         f"--managers={setup.managers}",
     ]
     lab += ["--layout=home-router"] * setup.router
+    if setup.previous:
+        releases.install(folder)
+        lab.append("--no-join")
     is_small = setup.managers == 1
     return [*lab, f"--workers={setup.worker_count - is_small}", *["--with-worker"] * is_small]
 
@@ -128,6 +132,7 @@ def _plans(arguments: argparse.Namespace) -> Iterator[tuple[str, Plan]]:
         setup = setup_for(managers=1 if seed % 2 else 3, esp=esp and not arguments.engine)
         setup = replace(setup, engine=arguments.engine, live_restore=arguments.engine and seed % 3 == 0)
         setup = replace(setup, router=setup.esp and seed % 3 == 0, unable=seed % 7 == 0)
+        setup = replace(setup, previous=seed % 11 == 0 and not (setup.engine or setup.unable or setup.router))
         yield str(seed), plans.draw(seed, setup, arguments.rounds)
 
 

@@ -55,6 +55,7 @@ def test_seeds_use_every_action_and_their_plans_survive_as_text():
     drawn += [plans.draw(seed, Setup(3, worker_count=5, soak=True), 40) for seed in range(5)]
     drawn += [plans.draw(seed, Setup(engine=True), 12) for seed in range(12)]
     drawn += [plans.draw(seed, Setup(esp=True, router=True), 12) for seed in range(6)]
+    drawn.append(plans.draw(11, Setup(previous=True), 2))
     assert {plans.split(line)[0].verb for each in drawn for line in each.lines if line != CHECK} == {*ACTIONS}
     assert Plan.parse(str(drawn[0]).replace("\n", "  # a remark\r\n")) == drawn[0]
     assert plans.draw(0, Setup(esp=True), 12) == drawn[0]

@@ -105,4 +105,4 @@ class TransferLeadership(Action):
         yield self.verb
 
     def expect(self, model: Model, *_host: str) -> None:
-        require(model.setup.managers > 1 and not model.faults)
+        require((model.setup.managers > 1 or model.promoted) and not model.faults)

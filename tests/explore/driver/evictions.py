@@ -34,6 +34,12 @@ def drain(swarm: Swarm, host: str) -> dict[str, int]:
     return _watch(swarm, host, moving, change, lambda each: each.source.host != host or not each.source.owner)
 
 
+def vacate(swarm: Swarm, host: str, change: Callable[[], None]) -> dict[str, int]:
+    """Make a change that drains a worker, and then takes it off all networks."""
+    moving = [name for name, each in swarm.model.services.items() if each.replicas]
+    return _watch(swarm, host, moving, change, lambda each: host not in (each.source.host, each.via))
+
+
 def bar(swarm: Swarm, name: str, host: str, command: str) -> dict[str, int]:
     return _watch(swarm, host, [name], lambda: swarm.command(*command.split()), lambda e: e.service == name)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
 import time
 from collections.abc import Iterable, Iterator
@@ -64,6 +65,8 @@ class Swarm:
         self.containers = Containers(lab, self.server)
         self.docker: Docker
         """Set only in a lab with an engine."""
+        self.retired_tokens: set[str] = set()
+        """The join tokens from before each root rotation."""
         self._in_docker: list[Endpoint | str] = []
         self._crashed: set[str] = set()
         self._clients = self.new_clients(timeout_s=self.limit_s(_SETTLE_S))
@@ -99,6 +102,9 @@ class Swarm:
         done = self.lab.run(host, ["sh", "-ec", script])
         assert done.returncode == 0, done.stderr
         return done.stdout
+
+    def erase_state(self, host: str, daemon: str) -> None:
+        shutil.rmtree(self.lab.host_folder(self.lab.host(host)) / "state" / daemon)
 
     def crash(self, task: Endpoint) -> None:
         with suppress(OSError), inside(task.namespace), socket.socket(type=socket.SOCK_DGRAM) as sock:

@@ -71,6 +71,8 @@ class Setup:
     """True on a stock kernel in qemu, which is as slow as user-mode-linux, but lacks nothing."""
     unable: bool = False
     """True if UNABLE_HOST has no cgroups, and so cannot limit tasks."""
+    previous: bool = False
+    """True if all daemons begin on the previous release."""
 
     @property
     def behind_router(self) -> str:
@@ -275,6 +277,8 @@ class Changes:
     engine_was_down: bool = False
     narrowed: bool = False
     """True if a worker's MTU was lowered, which the managers may believe for a while."""
+    rotating_root: bool = False
+    restores: int = 0
 
     @property
     def emptied(self) -> set[str]:
@@ -285,6 +289,13 @@ class Changes:
         """Report whether no command or crash can have moved the service's tasks."""
         touched = self.edited | {service for service, _ in self.barred}
         return not (name in touched or self.lost_tasks[name] or self.drained or self.evicted)
+
+
+@dataclass
+class Backup:
+    model: Model
+    stale: set[str] = field(default_factory=set)
+    """The services whose spec or tasks have changed since."""
 
 
 @dataclass
@@ -312,6 +323,18 @@ class Model:
     """The jobs whose tasks were told to complete."""
     crashes: Counter[int] = field(default_factory=Counter)
     """The crashes of each service, by its serial."""
+    promoted: str = ""
+    """The worker that is a manager for now."""
+    backup: Backup | None = None
+    upgraded: set[tuple[str, str]] = field(default_factory=set)
+
+    @property
+    def outdated(self) -> set[tuple[str, str]]:
+        """Each host and daemon that runs the previous release."""
+        if not self.setup.previous:
+            return set()
+        daemons = *product(self.setup.manager_hosts, ["manager"]), *product(self.setup.workers, ["worker"])
+        return set(daemons) - self.upgraded
 
     @property
     def workloads(self) -> dict[str, Service]:
