@@ -451,7 +451,7 @@ attack: setup
 upgrade: setup
 	@previous=$$($(BIN)/python -c 'import sys, bench.previous_release as r; print(r.install_release(sys.argv[1]).parents[2])' \
 	  "$(or $(FROM),$(error FROM=RELEASE, a number such as 0.2.0 or a commit))")
-	$(RUN_KERNEL) $$previous/.venv/bin/swarmnet lab run --kernel host --managers 3 --workers 3 --logs $$previous/logs -- \
+	$(RUN_KERNEL) $$previous/.venv/bin/swarmnet lab run --kernel host --managers 3 --workers 3 --host outside --logs $$previous/logs -- \
 	  $(CURDIR)/$(BIN)/python -m tests.hitless.upgrade $$previous/.venv/bin
 
 kills: setup

@@ -1,4 +1,4 @@
-"""Upgrade a running swarm node by node, under streams between tasks on encrypted networks.
+"""Upgrade a running swarm node by node, under streams on encrypted networks and the explorer's traffic.
 
     make upgrade FROM=RELEASE
 
@@ -17,6 +17,7 @@ from typing import Final
 
 from bench.report import line
 from tests.hitless.attached import AttachedContainers
+from tests.hitless.clients import Clients
 from tests.hitless.measure import Interval, Streams
 from tests.hitless.rotations import Rotations
 from tests.hitless.stored_images import StoredImages
@@ -70,14 +71,19 @@ class Upgrade:
         if self._version() >= V0_3:
             self._containers = AttachedContainers(self._lab, self._swarm, self._old_bin)
         images = StoredImages(self._lab, self._folder) if self._version() >= V0_3 else None
+        clients = Clients(self._lab, self._version(), _HEARTBEAT_S)
         streams = Streams(self._lab, self._folder, self._workload.plan())
         try:
             streams.start(_RATE_PER_S, _TIMEOUT_S)
+            clients.start()
             with streams.interval("upgrade") as interval:
                 self._replace_all(streams, interval)
         finally:
             streams.stop()
-        print(interval.summary(), file=sys.stderr)
+        probes, mistakes = clients.finish()
+        print(interval.summary(), *mistakes, sep="\n", file=sys.stderr)
+        self.figure("probes of tasks, virtual IPs and published ports", "probes", [probes])
+        self.figure("probes lost, misdirected or wrongly admitted", "probes", [len(mistakes)], 0)
         self.figure("datagrams sent meanwhile", "datagrams", [interval.sent])
         self.figure("datagrams lost", "datagrams", [interval.lost], 0)
         self.figure("packets that the lab's CPU had no room for", "packets", [interval.backlog_drops])

@@ -130,6 +130,10 @@ class Swarm:
             time.sleep(_POLL_S)
         return self._placement(listing)
 
+    def locate(self) -> Placement:
+        """Return the placement of the model's services at once, whatever else the swarm runs."""
+        return self._placement(self._list())
+
     def _await_leader(self) -> None:
         deadline = time.monotonic() + self.limit_s(_SETTLE_S)
         while True:
