@@ -46,12 +46,14 @@ from swarmnet.lab import Lab
 INVARIANTS: Final = (
     packets.names_resolve,
     packets.new_connections_follow_rules,
+    packets.balancers_use_every_backend,
     kernel.interfaces_match_networks,
     kernel.hosts_keep_their_timeouts,
     reports.policy_check_is_true,
     bystanders.bystanders_keep_running,
     bystanders.bystanders_keep_connecting,
     bystanders.bystanders_keep_resolving,
+    bystanders.lasting_losses_show_in_status,
     bystanders.ended_endpoints_stay_gone,
     packets.open_connections_follow_rules,
     egress.rotating_answers_are_allowed,
@@ -136,13 +138,13 @@ class Episode:
         action, words = plans.split(line)
         began, model = time.monotonic(), plans.after(self.swarm.model, line)
         self.evidence.counts.update(action.perform(self.swarm, *words))
-        self._advance(model, began)
+        self._advance(model, began, line)
         self.evidence.counts["steps"] += action.verb != "wait"
         self.evidence.counts["faults"] += action.is_fault and action.weight > 0
 
-    def _advance(self, model: Model, began: float) -> None:
+    def _advance(self, model: Model, began: float, line: str = "") -> None:
         self.swarm.model = model
-        self.evidence.steps.append(Step(began, time.monotonic(), model))
+        self.evidence.steps.append(Step(began, time.monotonic(), model, line))
 
     def _begin_round(self) -> None:
         self._first_step = len(self.evidence.steps)
@@ -158,19 +160,39 @@ class Episode:
         recovered = swarm.model.copy()
         recovered.faults.clear()
         self._advance(recovered, time.monotonic())
-        swarm.settle()
+        confirmed = swarm.settle()
         _say("    settled")
         reports.await_green(swarm)
         _say("    green")
-        before, swarm.placement = swarm.placement, swarm.settle()  # a worker that was away reports late
+        before, swarm.placement = swarm.placement, swarm.settle()
+        while swarm.placement.ids() != confirmed.ids():  # a worker that was away reports late
+            reports.await_green(swarm)
+            confirmed, swarm.placement = swarm.placement, swarm.settle()
+        applied = time.monotonic()
         evidence.traffic.stop()
         _say("    " + " ".join(map(str, swarm.placement.endpoints)))
-        started = evidence.observer.services_with_new_tasks(before.ids())
-        started |= {each.owner for each in swarm.placement.endpoints if each.id not in before.ids()}
+        lives = evidence.observer.take_lives(before, swarm.placement)
+        inherited = evidence.round.aftermath().inherited if evidence.rounds else ()
+        waits = [
+            each
+            for each in evidence.watcher.confirmations
+            if each[0] > evidence.steps[self._first_step].began
+        ]
         evidence.read_events()
         steps, down = evidence.steps[self._first_step :], frozenset(e.name for e in evidence.marked_down())
         evidence.rounds.append(
-            Round(steps, before, swarm.placement, started, self._alive, down, evidence.reported_moves())
+            Round(
+                steps,
+                before,
+                swarm.placement,
+                lives,
+                self._alive,
+                down,
+                evidence.reported_moves(),
+                applied,
+                waits,
+                inherited,
+            )
         )
         self._release_namespaces()
         for invariant in INVARIANTS:

@@ -32,6 +32,7 @@ from tests.explore import plan as plans
 from tests.explore.driver import releases
 from tests.explore.driver.clock import Clocks
 from tests.explore.driver.failure import Failure
+from tests.explore.model import shares
 from tests.explore.model.state import OUTSIDE, Setup
 from tests.explore.plan import Plan
 from tests.explore.shrink import shrink
@@ -178,6 +179,8 @@ def main() -> int:
     with ThreadPoolExecutor(arguments.labs) as pool:
         list(pool.map(work, range(arguments.labs)))
     totals = sum((each.counts for each in outcomes), Counter())
+    print(shares.summary(totals))
+    totals = Counter({name: each for name, each in totals.items() if not name.startswith(shares.EXCUSED)})
     failed = sum(bool(each.failures) for each in outcomes)
     rate = round(60 * totals["steps"] / max(totals["seconds"], 1), 1)
     print(

@@ -155,9 +155,10 @@ class Impair(_LinkFault):
         else:
             yield f"{self.verb} {dice.pick(model.setup.hosts)} all {dice.pick([0, 0.1])} 0.05"
 
-    def expect(self, model: Model, host: str, traffic: str, _loss: str, _delay_s: str) -> None:
+    def expect(self, model: Model, host: str, traffic: str, loss: str, delay_s: str) -> None:
         require(all(each.host != host or each.kind not in _LINK_FAULTS[1:] for each in model.faults))
-        model.faults.append(Fault(Kind.IMPAIRED if traffic == "all" else Kind.GOSSIP_IMPAIRED, host))
+        kind = Kind.IMPAIRED if traffic == "all" else Kind.GOSSIP_IMPAIRED
+        model.faults.append(Fault(kind, host, loss=float(loss), delay_s=float(delay_s)))
 
     def perform(self, swarm: Swarm, host: str, traffic: str, loss: str, delay_s: str) -> None:
         ports = [] if traffic == "all" else [_GOSSIP_PORT]

@@ -182,8 +182,9 @@ def _apply_port(service: Service, option: str, value: str) -> None:
 
 def _task_spec(service: Service) -> object:
     """Return the settings whose change may replace tasks (docs/services.md, "Rolling updates")."""
-    ports = {key: replace(each, source="", keeps_client=False) for key, each in service.ports.items()}
-    return list(service.networks.items()), ports, service.dnsrr, service.constraint, service.forced
+    ports = {key: replace(each, source="") for key, each in service.ports.items() if each.host_mode}
+    in_mesh = len(ports) < len(service.ports)
+    return list(service.networks.items()), ports, in_mesh, service.forced
 
 
 def _store(model: Model, name: str, new: Service) -> None:
@@ -197,6 +198,7 @@ def _store(model: Model, name: str, new: Service) -> None:
         )
     if _task_spec(new) != _task_spec(old):
         changes.replaced.add(name)
+    changes.barred.update((name, each) for each in model.eligible(old) if each not in model.eligible(new))
     if new.replicas != old.replicas:
         changes.lost_tasks[name] += max(old.replicas - new.replicas, 0)
     model.previous.pop(name, None)

@@ -1,4 +1,4 @@
-"""A record of when each address was in use, and of the services that started tasks."""
+"""A record of when each address was in use, and of when each task started and ended."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ import threading
 import time
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from tests.explore.driver.swarm import Swarm
+from tests.explore.model.causes import Life
+from tests.explore.model.state import Placement
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -18,6 +20,8 @@ from swarmnet.client.blocking import BlockingClient
 from swarmnet.core.errors import SwarmnetError
 
 _POLL_S: Final = 0.5
+_EXIT_S: Final = 0.3
+"""A process may close its servers this long before its connection to the journal."""
 
 
 @dataclass
@@ -38,14 +42,66 @@ class Observer:
         """The node of each address in use. A virtual IP has none."""
         self._vacancies: defaultdict[str, list[Vacancy]] = defaultdict(list)
         self._polled_at = 0.0
-        self._services: dict[str, str] = {}
-        """The service of each task that was ever seen on a node."""
-        threading.Thread(target=self._run, daemon=True).start()
+        self._lock = threading.Lock()
+        self._lives: dict[str, Life] = {}
+        """The tasks as the managers report them."""
+        self._past: set[str] = set()
+        """The tasks of earlier rounds that the managers still list."""
+        self._exits: dict[str, tuple[float, float]] = {}
+        """The times between which each task's process ended."""
+        for each in (self._run, self._watch_processes):
+            threading.Thread(target=each, daemon=True).start()
 
-    def services_with_new_tasks(self, old: set[str]) -> frozenset[str]:
-        """Return the services of the tasks seen since the last call, except for the tasks in `old`."""
-        seen, self._services = self._services, {}
-        return frozenset(service for task, service in list(seen.items()) if task not in old)
+    def take_lives(self, before: Placement, after: Placement) -> dict[str, Life]:
+        """Return the tasks since the last call, and forget those that have ended. The swarm has settled."""
+        with self._lock:
+            self._poll(self._swarm.api)
+            lives, old = dict(self._lives), before.ids()
+            self._lives = {id_: each for id_, each in lives.items() if each.gone == math.inf}
+            self._past |= lives.keys() - self._lives.keys()
+        runs = {each.task: each for each in self._swarm.journal.runs()}
+        for id_, run in runs.items():
+            if id_ in self._exits and id_ not in lives:  # it came and went between two polls
+                lives[id_] = Life(
+                    id_, run.slot.service, run.host, created=run.started - 1, wanted=run.started
+                )
+        for id_, life in lives.items():
+            times = {"serving": max(life.serving, runs[id_].started if id_ in runs else math.inf)}
+            if id_ in old:
+                times = {"created": -math.inf, "serving": -math.inf}
+            if id_ in self._exits and id_ not in after.ids():
+                times["alive"], times["gone"] = self._exits.pop(id_)
+            lives[id_] = replace(life, **times)
+        return lives
+
+    def _watch_processes(self) -> None:
+        alive, seen_at = set(), 0.0
+        while True:
+            began, now = time.monotonic(), {each.task for each in self._swarm.journal.alive()}
+            times = seen_at - self._swarm.limit_s(_EXIT_S), time.monotonic()
+            self._exits.update(dict.fromkeys(alive - now, times))
+            alive, seen_at = now, began
+            time.sleep(self._swarm.limit_s(0.1))
+
+    def _follow(self, tasks: dict[str, types.Task]) -> None:
+        before, now = self._polled_at, time.monotonic()
+        self._past &= tasks.keys()
+        for id_ in tasks.keys() - self._lives.keys() - self._past:
+            spec, host = tasks[id_].spec, self._hosts.get(tasks[id_].node_id, "")
+            checks_port = b"/dev/tcp/" in spec.SerializeToString()
+            self._lives[id_] = Life(id_, spec.name, host, frozenset(), checks_port, before, math.inf)
+        for id_, life in self._lives.items():
+            task, news = tasks.get(id_), {}
+            if task:
+                given = (one for each in task.attachments for one in (each.address, each.address_v6) if one)
+                news["addresses"] = life.addresses.union(each.split("/")[0] for each in given)
+            if not task or task.desired_state > types.TASK_STATE_RUNNING:
+                news["wanted"] = min(life.wanted, before)
+            if not task or task.state > types.TASK_STATE_RUNNING:
+                news |= {"alive": min(life.alive, before), "gone": min(life.gone, now)}
+            elif task.state == types.TASK_STATE_RUNNING:
+                news["serving"] = min(life.serving, now)
+            self._lives[id_] = replace(life, **news)
 
     def vacancy(self, address: str, begin: float, end: float) -> Vacancy | None:
         """Return the vacancy that covers a whole period, if there is one."""
@@ -55,19 +111,18 @@ class Observer:
     def _run(self) -> None:
         while True:
             if manager := self._swarm.model.serving_manager():
-                with suppress(SwarmnetError):
+                with suppress(SwarmnetError), self._lock:
                     self._poll(self._clients[manager])
             time.sleep(self._swarm.limit_s(_POLL_S))
 
     def _poll(self, api: BlockingClient) -> None:
         began = time.monotonic()
-        tasks = [
-            e for e in api.ListTasks(control.ListTasksRequest()).tasks if e.state <= types.TASK_STATE_RUNNING
-        ]
+        listed = api.ListTasks(control.ListTasksRequest()).tasks
+        tasks = [each for each in listed if each.state <= types.TASK_STATE_RUNNING]
         owners = [(each, task.node_id) for task in tasks for each in task.attachments]
         services = api.ListServices(control.ListRequest()).services
         owners += [(each, "") for view in services for each in view.service.virtual_addresses]
-        if any(node not in self._hosts for _, node in owners if node):
+        if any(each.node_id not in self._hosts for each in tasks if each.node_id):
             self._hosts |= {
                 e.node.meta.id: e.node.hostname for e in api.ListNodes(control.ListNodesRequest()).nodes
             }
@@ -80,7 +135,5 @@ class Observer:
         for address in holders.keys() - self._holders.keys():
             for latest in self._vacancies.get(address, [])[-1:]:
                 latest.until = self._polled_at
+        self._follow({each.meta.id: each for each in listed if each.service_id and each.node_id})
         self._holders, self._polled_at = holders, began
-        self._services.update(
-            {each.meta.id: each.spec.name for each in tasks if each.service_id and each.node_id}
-        )

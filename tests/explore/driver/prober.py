@@ -15,7 +15,9 @@ from itertools import count
 from typing import Final
 
 import dns.message
-from tests.explore.model.names import Answer, Lookup
+import dns.rcode
+from tests.explore.model.judge import Result
+from tests.explore.model.names import Answer, Lookup, Reply
 from tests.explore.model.routes import Flow, Route
 from tests.explore.model.state import DOCKER_CONTAINERS
 
@@ -26,7 +28,10 @@ SECRET: Final = b"must-be-encrypted"
 _HOME: Final = f"/proc/self/fd/{os.open('/proc/self/ns/net', os.O_RDONLY)}"
 _LARGE_BYTES: Final = 3000
 _DNS_HEADER_BYTES: Final = 12
-_BURST: Final = 100
+_BURST: Final = 40
+"""More requests at once could overflow the socket of a server that waits for a CPU."""
+_STALL_S: Final = 0.25
+_TIMED_OUT: Final = "timed out"
 _NUMBERS: Final = count()
 
 
@@ -53,7 +58,16 @@ class Probe:
     sent_at: float = 0.0
     finished_at: float = 0.0
     reply: str | Answer | None = None
-    error: str = "timed out"
+    error: str = _TIMED_OUT
+    stalled_s: float = 0.0
+    """How long the prober did not run meanwhile. That time does not count towards the timeout."""
+    expects_reply: bool = False
+
+    def result(self) -> Result:
+        """Return the result. A reply was due long before the timeout, so a later fault is no excuse."""
+        timed_out = self.reply is None and self.error == _TIMED_OUT
+        finished = self.sent_at + self.stalled_s + self.timeout_s / 4 if timed_out else self.finished_at
+        return Result(self.target, self.sent_at, finished, self.reply, timed_out)
 
     def close(self) -> None:
         if self.sock is not None:
@@ -68,6 +82,7 @@ class Prober:
         self._finished: list[Probe] = []
         self._lasting_ports: dict[object, int] = {}
         self.sent = 0
+        self._ran_at = time.monotonic()
 
     @property
     def in_flight(self) -> int:
@@ -79,10 +94,19 @@ class Prober:
         for number, probe in enumerate(probes, 1):
             self.launch(probe)
             if number % _BURST == 0:
-                finished += self.collect(0.02)
+                finished += self.collect(0.005)
+                while self._awaited() > _BURST / 4:
+                    finished += self.collect(0.01)
         while self.in_flight:
             finished += self.collect(0.05)
         return finished + self.collect(0)
+
+    def pending(self) -> list[Probe]:
+        return [each.data for each in self._selector.get_map().values()]
+
+    def _awaited(self) -> int:
+        now = time.monotonic()
+        return sum(e.expects_reply and now < e.sent_at + e.timeout_s / 4 for e in self.pending())
 
     def launch(self, probe: Probe) -> None:
         self.sent += 1
@@ -90,7 +114,7 @@ class Prober:
         try:
             probe.sock = probe.sock or self._connect(probe.target)
         except OSError as error:
-            probe.error = error.strerror
+            probe.error, probe.finished_at = error.strerror, time.monotonic()
             self._finished.append(probe)
         else:
             self._selector.register(probe.sock, selectors.EVENT_WRITE, probe)
@@ -102,9 +126,13 @@ class Prober:
             for key, _ in ready:
                 self._advance(key.data, key.events)
         now = time.monotonic()
-        for key in list(self._selector.get_map().values()):
-            if now > key.data.sent_at + key.data.timeout_s:
-                self._finish(key.data)
+        has_stalled = now - self._ran_at > wait_s + _STALL_S
+        for probe in self.pending():
+            if has_stalled:  # each call still counts, so that all probes end
+                probe.stalled_s += max(now - max(self._ran_at, probe.sent_at) - wait_s - _STALL_S, 0)
+            if now > probe.sent_at + probe.stalled_s + probe.timeout_s:
+                self._finish(probe)
+        self._ran_at = now
         finished, self._finished = self._finished, []
         return finished
 
@@ -171,5 +199,8 @@ def _query(name: str, kind: str) -> bytes:
 
 
 @lru_cache(maxsize=4096)
-def _addresses(reply: bytes) -> Answer:
-    return frozenset(each.address for records in dns.message.from_wire(reply).answer for each in records)
+def _addresses(response: bytes) -> Reply:
+    message = dns.message.from_wire(response)
+    reply = Reply(each.address for records in message.answer for each in records)
+    reply.code = dns.rcode.to_text(message.rcode())
+    return reply

@@ -32,6 +32,7 @@ class Connection:
     is_busy: bool
     """True if it carries requests during the round."""
     error: str = ""
+    failure: Probe | None = None
 
     def probe(self, timeout_s: float) -> Probe:
         return Probe(self.route, timeout_s, self.sock, keep_open=True)
@@ -41,7 +42,7 @@ class Traffic:
     """A thread that probes until it is stopped."""
 
     def __init__(self, model: Model, placement: Placement, connections: Sequence[Connection]) -> None:
-        self._surprises: list[Probe] = []
+        self._probes: list[Probe] = []
         self.prober = Prober()
         self._model = model
         self._busy = {each.sock: each for each in connections if each.is_busy}
@@ -63,10 +64,10 @@ class Traffic:
         self._stopping.set()
 
     def finish(self) -> list[Probe]:
-        """Wait for the probes in flight, and return the results that the earlier check would not accept."""
+        """Wait for the probes in flight, and return all but those on open connections."""
         self.stop()
         self._thread.join()
-        return self._surprises
+        return self._probes
 
     def _run(self) -> None:
         slowness = self._model.setup.slowness
@@ -74,21 +75,25 @@ class Traffic:
             tick_ends = time.monotonic() + _TICK_S * slowness
             for group in filter(None, self._groups):
                 for target in random.choices(group, k=_PER_TICK):
-                    silent = isinstance(target, Route) and not target.verdict(self._model).passes
-                    self.prober.launch(Probe(target, _SILENCE_S if silent else _REPLY_S * slowness))
+                    self.prober.launch(Probe(target, _REPLY_S * slowness))
             for connection in self._ready[:_PER_TICK]:
                 self.prober.launch(connection.probe(_REPLY_S * slowness))
             del self._ready[:_PER_TICK]
             self._collect(_TICK_S * slowness)
             self._stopping.wait(tick_ends - time.monotonic())
+        pending = (each for each in self.prober.pending() if isinstance(each.target, Route))
+        denied = {each for each in pending if not each.target.verdict(self._model).passes}
+        for each in denied:  # the check does not wait for their timeouts, so their silence proves nothing
+            each.timeout_s = _SILENCE_S
         while self.prober.in_flight:
             self._collect(_TICK_S)
+        self._probes = [each for each in self._probes if each.reply or each not in denied]
 
     def _collect(self, wait_s: float) -> None:
         for probe in self.prober.collect(wait_s):
             if not probe.keep_open:
-                self._surprises += [probe] if probe.target.mistake(self._model, probe.reply) else []
+                self._probes.append(probe)
             elif probe.reply:
                 self._ready.append(self._busy[probe.sock])
             else:
-                self._busy[probe.sock].error = probe.error
+                self._busy[probe.sock].error, self._busy[probe.sock].failure = probe.error, probe

@@ -12,6 +12,7 @@ from tests.explore.model.state import PORT_KEYS
 
 _ETH_P_ALL: Final = 3
 _SO_RCVBUFFORCE: Final = 33
+_PACKET_STATISTICS: Final = 263, 6
 _ESP: Final = 50
 _ESP_IN_UDP_PORT: Final = 4500
 _ENCRYPTED_VXLAN_PORTS: Final = range(20000, 24096)
@@ -25,6 +26,7 @@ class Wire:
     def __init__(self) -> None:
         self.problems: list[str] = []
         self.lane_packets = 0
+        self._sock: socket.socket | None = None
         self._ciphertexts: dict[bytes, bytes] = {}
         """The start of the ciphertext for each sender, receiver, SPI and IV."""
 
@@ -34,9 +36,13 @@ class Wire:
 
     def capture(self) -> None:
         """Inspect, from now on, each frame that enters the lab's bridge."""
-        sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
+        self._sock = sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
         sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 64 << 20)
         threading.Thread(target=self._read, args=[sock], daemon=True).start()
+
+    def take_drops(self) -> int:
+        """Return how many frames the capture has missed since the last call."""
+        return struct.unpack("II", self._sock.getsockopt(*_PACKET_STATISTICS, 8))[1] if self._sock else 0
 
     def _read(self, sock: socket.socket) -> None:
         while True:

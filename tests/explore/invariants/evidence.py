@@ -10,11 +10,14 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from tests.explore.driver.observer import Observer
-from tests.explore.driver.prober import Prober
+from tests.explore.driver.prober import Probe, Prober
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Connection, Traffic
+from tests.explore.driver.watcher import Watcher
 from tests.explore.driver.wire import Wire
 from tests.explore.model.history import Round, Step
+from tests.explore.model.judge import Judge, Ruling
+from tests.explore.model.shares import count_name
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -42,6 +45,19 @@ class Evidence:
     failed_tasks: set[str] = field(default_factory=set)
     epochs: dict[str, int] = field(default_factory=dict)
     """The newest epoch of each key scope at the last check."""
+
+    def __post_init__(self) -> None:
+        self.watcher = Watcher(self.swarm)
+        self._rulings: tuple[Traffic | None, dict[Probe, Ruling]] = None, {}
+
+    def rulings(self) -> dict[Probe, Ruling]:
+        """Return the ruling on each probe that was sent during the round."""
+        if self._rulings[0] is not self.traffic:
+            judge = Judge(self.round)
+            probes = (each for each in self.traffic.finish() if each.sent_at < self.round.applied)
+            self._rulings = self.traffic, {each: judge.rule(each.result()) for each in probes}
+            self.counts.update(map(count_name, self._rulings[1].values()))
+        return self._rulings[1]
 
     @property
     def round(self) -> Round:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from typing import Final
 
 from tests.explore.driver.waits import epochs, keys
 from tests.explore.invariants.evidence import Evidence
+from tests.explore.model.causes import Life
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -19,27 +21,30 @@ _ROTATION_S: Final = 90
 
 def nodes_stay_up(evidence: Evidence) -> Iterator[str]:
     """Only a node that was silent, or a worker that has left, is marked down (docs/cluster.md)."""
-    excused = evidence.round.at_risk | evidence.round.model.changes.evicted
+    round_ = evidence.round
     views = evidence.swarm.api.ListNodes(control.ListNodesRequest()).nodes
     managers = {each.node.meta.id for each in views if each.manager_status}
-    for node in evidence.marked_down():
-        if not (evidence.round.may_silence_managers if node.id in managers else node.name in excused):
-            yield f"{node.name} was marked down"
+    for event in (each for each in evidence.events if each.attributes.get("state.new") == "down"):
+        age_s = 0 if round_.model.setup.soak else time.time() - event.meta.created_at.ToMilliseconds() / 1000
+        for node in (each for each in event.subjects if each.name not in round_.model.changes.evicted):
+            was_silent = round_.may_be_down_from(node.name) <= time.monotonic() - age_s
+            if not (round_.may_silence_manager(node.name) if node.id in managers else was_silent):
+                yield f"{node.name} was marked down"
 
 
 def tasks_do_not_fail(evidence: Evidence) -> Iterator[str]:
-    """No task fails on a sound worker unless it was made to, even one that lives only between two checks."""
+    """No task fails unless it was made to, even one that lives only between two checks."""
     round_, api = evidence.round, evidence.swarm.api
     hosts = {
         each.node.meta.id: each.node.hostname for each in api.ListNodes(control.ListNodesRequest()).nodes
     }
-    sound = set(round_.model.setup.workers) - round_.disturbed
     seen = evidence.failed_tasks
     failed = [each for each in api.ListTasks(control.ListTasksRequest()).tasks if each.state in _FAILED]
     evidence.failed_tasks = {each.meta.id for each in failed}
-    for task in (each for each in failed if each.service_id and each.meta.id not in seen):
-        if hosts.get(task.node_id) in sound and not round_.model.changes.lost_tasks[task.spec.name]:
-            yield f"{task.spec.name}.{task.slot} failed on {hosts[task.node_id]}: {task.message}"
+    new = {e.meta.id: e for e in failed if e.service_id and e.node_id in hosts and e.meta.id not in seen}
+    lives = [round_.lives.get(id_) or Life(id_, e.spec.name, hosts[e.node_id]) for id_, e in new.items()]
+    for life in round_.unexcused_failures(lives):
+        yield f"{life.owner}.{new[life.id].slot} failed on {life.host}: {new[life.id].message}"
 
 
 def rotations_finish(evidence: Evidence) -> Iterator[str]:

@@ -4,27 +4,29 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from math import inf
 from typing import Final
 
 from tests.explore.driver.prober import Probe
 from tests.explore.driver.traffic import Connection
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.access import Verdict
+from tests.explore.model.excuses import Harm
 from tests.explore.model.history import Round
+from tests.explore.model.judge import Judge
 from tests.explore.model.names import Lookup, all_lookups
 from tests.explore.model.routes import Flow, Route, all_routes
-from tests.explore.model.state import OUTSIDE_NAME, Kind, Model
+from tests.explore.model.state import OUTSIDE_NAME, Model
 
 _REPLY_S: Final = 0.8
+_LATE_REPLY_S: Final = 5.0
+_BALANCERS: Final = 60
+_TRIES: Final = 20
+"""The probes for each backend. A random choice misses one in fewer than one of 10^8 cases."""
 _OPEN_REPLY_S: Final = 10.0
 _CONNECTIONS: Final = 120
 _EMULATED_PROBES: Final = 400
 """The size of the sample in user-mode-linux and qemu, where all probes of a check would take a minute."""
-
-
-def _patience_s(round_: Round) -> float:
-    """Return how long packets may disagree with a green `status`. A repair comes within 30 seconds."""
-    return 40 if round_.hosts_with(Kind.FLUSHED) else 10
 
 
 def names_resolve(evidence: Evidence) -> Iterator[str]:
@@ -46,22 +48,55 @@ def _affordable(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Sequen
     return evidence.sample(targets, _EMULATED_PROBES) if setup.emulated or setup.qemu else targets
 
 
+def _send(evidence: Evidence, targets: Sequence[Route | Lookup]) -> list[Probe]:
+    def probe(target: Route | Lookup) -> Probe:
+        is_due = bool(target.mistake(evidence.round.model, None))
+        return Probe(
+            target, evidence.swarm.limit_s(_LATE_REPLY_S if is_due else _REPLY_S), expects_reply=is_due
+        )
+
+    return evidence.prober.exchange(map(probe, targets))
+
+
 def _probe(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Iterator[str]:
-    """Probe each target, and those with a wrong result again, until they are right or the time is over."""
-    model, began = evidence.round.model, time.monotonic()
+    """Probe each target once. Only a wrong result under an excuse that is still open is tried again."""
+    model, judge = evidence.round.model, Judge(evidence.round.aftermath())
+    while targets:
+        wrong = [each for each in _send(evidence, targets) if each.target.mistake(model, each.reply)]
+        yield from (_describe(model, each) for each in wrong if not _is_excused(judge, each))
+        if targets := [each.target for each in wrong if _is_excused(judge, each)]:
+            evidence.counts["probes repeated under an excuse"] += len(targets)
+            time.sleep(0.3)
 
-    def wrong_results() -> list[Probe]:
-        nonlocal targets
-        timeout_s = evidence.swarm.limit_s(_REPLY_S)
-        probes = evidence.prober.exchange(Probe(each, timeout_s) for each in targets)
-        wrong = [each for each in probes if each.target.mistake(model, each.reply)]
-        targets = [each.target for each in wrong]
-        if wrong and (late_s := time.monotonic() - began) > 3 * timeout_s:
-            print(f"    still wrong after {late_s:.0f} s: {len(wrong)}, such as {_describe(model, wrong[0])}")
-        return wrong
 
-    for probe in evidence.lasting(wrong_results, _patience_s(evidence.round)):
-        yield _describe(model, probe)
+def _is_excused(judge: Judge, probe: Probe) -> bool:
+    ruling = judge.rule(probe.result())
+    return bool(ruling.excuses) and not ruling.mistake
+
+
+def balancers_use_every_backend(evidence: Evidence) -> Iterator[str]:
+    """Each balancer reaches all of its tasks, and loses no datagram to a dead one, which TCP would hide."""
+    round_ = evidence.round.aftermath()
+    model, judge = round_.model, Judge(round_)
+    routes = [e for e in all_routes(model, round_.after) if e.service and e.servers and e.flow is Flow.NEW]
+    balancers = {
+        (each.via or each.source, each.address, each.service): each
+        for each in sorted(evidence.sample(routes, len(routes)), key=lambda each: each.protocol == "udp")
+        if each.verdict(model).passes
+    }
+    chosen = evidence.sample(list(balancers.values()), int(_BALANCERS / model.setup.slowness))
+    unseen = {each: {one.id: one for one in each.preferred(model)} for each in chosen}
+    for _ in range(_TRIES // 4):
+        for probe in _send(evidence, [e for e in chosen if unseen[e] for _ in range(4 * len(e.servers) + 2)]):
+            route = probe.target
+            if route.mistake(model, probe.reply) and not _is_excused(judge, probe):
+                yield _describe(model, probe)
+            for id_, server in list(unseen[route].items()):
+                path = judge.path(route, round_.life(server))
+                if id_ in (probe.reply or "") or judge.open(Harm.LOSS | Harm.DEMOTED, path, probe.result()):
+                    del unseen[route][id_]
+    evidence.counts["balancers judged"] += len(chosen)
+    yield from (f"{route}: never reaches {one}" for route, each in unseen.items() for one in each.values())
 
 
 def _describe(model: Model, probe: Probe) -> str:
@@ -91,13 +126,18 @@ def open_connections_follow_rules(evidence: Evidence) -> Iterator[str]:
 
 
 def _must_last(round_: Round, connection: Connection) -> bool:
-    route = connection.route
-    hosts = {route.source.host, route.via, connection.server.host} - {""}
-    is_hit = round_.breaks_path(hosts) if connection.is_busy else round_.loses_state(hosts)
-    is_hit |= connection.is_busy and round_.loses_gateway(route.source, route.network)
-    is_hit |= round_.suspends(route.source, connection.server)
-    is_hit |= connection.is_busy and round_.withholds_key(hosts, route.overlay)
-    return len(route.outcomes(round_.models)) == 1 and not is_hit
+    route, judge = connection.route, Judge(round_)
+    path = judge.path(route, round_.life(connection.server))
+    failure = connection.failure and connection.failure.result()
+    sent, finished = (failure.sent, failure.finished) if failure else (time.monotonic(), inf)
+    # A UDP flow moves with its balancer, so it shares the fate of the other backends.
+    may_move = route.service and route.protocol == "udp"
+    return not (
+        len(route.outcomes([each.model for each in round_.steps if each.began <= finished])) > 1
+        or any(each.cause.began <= finished for each in round_.excuses_on(Harm.RESET, path))
+        or any(each.covers(path, sent, finished) for each in round_.excuses_on(Harm.LOSS, path))
+        or (failure and may_move and judge.rule(failure).excuses)
+    )
 
 
 def _reopen(evidence: Evidence) -> None:
@@ -124,6 +164,7 @@ def wire_is_encrypted(evidence: Evidence) -> Iterator[str]:
     """The underlay carries no plaintext of an encrypted network, and no IV twice."""
     problems, evidence.wire.problems = evidence.wire.problems, []
     yield from problems
+    evidence.counts["frames that the capture dropped"] += evidence.wire.take_drops()
     crossing = (
         e.route.encrypted and e.route.network and e.route.source.host != e.server.host
         for e in evidence.connections

@@ -1,14 +1,18 @@
-"""The steps of an episode with their times, and what they may disturb. Everything else is a bystander."""
+"""The rounds of an episode: their steps, the excuses that those open, and the tasks that may be lost."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import combinations, pairwise
+from itertools import pairwise
+from math import inf
 from typing import Final
 
+from tests.explore.model import causes
+from tests.explore.model.causes import Cause, Change, Life, Step
+from tests.explore.model.excuses import Excuse, Harm, Path, opened_by
 from tests.explore.model.state import (
     ATTACHED,
     DOCKER_CONTAINERS,
@@ -22,17 +26,13 @@ from tests.explore.model.state import (
 
 UNDERLAY_MTU: Final = 1500
 _MTU_RISE_S: Final = 120.0
+_LONGEST_MTU_RISE_S: Final = 960.0
 _RECONNECT_S: Final = 2.0
 _ANNOUNCED_RESTART_S: Final = 105.0
 
 
-@dataclass(frozen=True)
-class Step:
-    """An action, from before it was performed until the next began, and the state to which it led."""
-
-    began: float
-    performed: float
-    model: Model
+def process_on(host: str) -> Life:
+    return Life("", "", host)
 
 
 @dataclass(frozen=True)
@@ -42,14 +42,20 @@ class Round:
     steps: Sequence[Step]
     before: Placement
     after: Placement
-    started: frozenset[str] = frozenset()
-    """The services that had a new task at any time."""
+    lives: Mapping[str, Life] = field(default_factory=dict)
+    """The tasks that existed at any time, by their IDs."""
     alive_before: frozenset[str] = frozenset()
     """The tasks, also of jobs, whose processes ran at the earlier check."""
     marked_down: frozenset[str] = frozenset()
     """The hosts that an event calls down."""
     reported_moves: frozenset[str] = frozenset()
     """The services of which an event says that they left data behind."""
+    applied: float = inf
+    """When the check's `node wait` returned."""
+    confirmations: Sequence[tuple[float, float]] = ()
+    """When each earlier `node wait` began and returned."""
+    inherited: Sequence[Excuse] = ()
+    """The excuses that outlast the earlier check."""
 
     @property
     def model(self) -> Model:
@@ -63,29 +69,55 @@ class Round:
     def faults(self) -> set[Fault]:
         return self.model.changes.faults
 
-    def hosts_with(self, *kinds: Kind) -> set[str]:
-        return {each.host for each in self.faults if each.kind in kinds and each.daemon != "manager"}
+    def life(self, endpoint: Endpoint) -> Life:
+        owner = endpoint.name if endpoint.owner == ATTACHED else endpoint.owner
+        addresses = frozenset().union(*endpoint.addresses.values())
+        return self.lives.get(endpoint.id) or Life(endpoint.id, owner, endpoint.host, addresses)
+
+    def lives_of(self, owner: str) -> list[Life]:
+        old = (self.life(each) for each in self.before.of(owner) if each.id not in self.lives)
+        return [*old, *(each for each in self.lives.values() if each.owner == owner)]
+
+    def confirmed_step(self, time: float) -> int:
+        """Return the index of the last step that `node wait` had confirmed by then."""
+        waits = (*self.confirmations, (self.applied, self.applied))
+        asked = max((began for began, returned in waits if returned <= time), default=-inf)
+        return max(0, sum(each.performed <= asked for each in self.steps) - 1)
 
     @cached_property
-    def disturbed(self) -> set[str]:
-        """The workers that may lag behind the others in any way."""
-        return self.hosts_with(*Kind) | self.cut_off | self.at_risk | self.model.changes.evicted
+    def _of_steps(self) -> list[Excuse]:
+        found = (*causes.of_faults(self.steps), *causes.of_commands(self.steps))
+        return list(opened_by(found, self.applied, self.model.setup.slowness))
 
     @cached_property
-    def cut_off(self) -> set[str]:
-        """The workers that may not reach some other host at all."""
-        others = {one for each in self.faults for one in each.others}
-        return self.hosts_with(Kind.CUT, Kind.NARROWED, Kind.OFF) | others
+    def excuses(self) -> list[Excuse]:
+        found = [one for each in self.lives.values() for one in causes.of_task(self.steps, each)]
+        found += [one for each in self.down for one in self._consequences(each)]
+        return [*opened_by(found, self.applied, self.model.setup.slowness), *self._of_steps, *self.inherited]
+
+    def excuses_on(self, harm: Harm, path: Path) -> list[Excuse]:
+        return [each for each in self.excuses if each.covers(path) and each.row.harm & harm]
+
+    def aftermath(self) -> Round:
+        """Return the time after `node wait` as a round without steps. That command confirms all starts."""
+        lasting = [e for e in self.excuses if e.until > self.applied and e.row.harm != Harm.HIDDEN]
+        return Round(self.steps[-1:], self.after, self.after, inherited=lasting)
+
+    def _consequences(self, host: str) -> Iterator[Cause]:
+        """Yield what follows when a worker is marked down."""
+        since = self.may_be_down_from(host)
+        yield (down := Cause(Change.DOWN, since, since, self.applied, host))
+        for life in self.lives.values():
+            if life.host == host and life.gone < inf and self.may_replace(life.owner, host):
+                began = max(since, min(life.wanted, life.alive))
+                yield Cause(Change.ORPHANED, began, life.gone, self.applied, host, life.id)
+        for network in filter(self._is_rekeyed, [*self.models[0].networks, "ingress"]):
+            yield replace(down, what=Change.MISSED_KEY, subject=network)
 
     @cached_property
     def at_risk(self) -> set[str]:
         """The workers that the managers may have marked down (docs/cluster.md)."""
-        setup = self.model.setup
-        if len(self.faults) == 1:
-            (fault,) = self.faults
-            if fault.host in setup.manager_hosts and fault.others | {fault.host} >= set(setup.workers):
-                return set()  # all fall silent together, so the leader waits for them
-        return {each for each in setup.workers if self._may_be_down(each)}
+        return {each for each in self.model.setup.workers if self.may_be_down_from(each) < inf}
 
     @property
     def down(self) -> set[str]:
@@ -105,64 +137,61 @@ class Round:
                     return True
         return False
 
-    def suspends(self, *endpoints: Endpoint) -> bool:
-        """Report whether one is a container on a down node. Unlike a task, it loses its networks."""
-        return any(each.owner == ATTACHED and each.host in self.down for each in endpoints)
-
-    def withholds_key(self, hosts: set[str], network: str) -> bool:
-        """Report whether the operator gave the network a new key, which a down host on the path lacks."""
+    def _is_rekeyed(self, network: str) -> bool:
         states = (e.ingress if network == "ingress" else e.networks.get(network) for e in self.models)
         encrypted, changes = {each.encrypted for each in states if each}, self.model.changes
-        is_rekeyed = False in encrypted or changes.evicted or changes.rotated & {"", network}
-        return bool(len(hosts) > 1 and hosts & self.down and True in encrypted and is_rekeyed)
+        return True in encrypted and bool(
+            False in encrypted or changes.evicted or changes.rotated & {"", network}
+        )
 
-    def keeps_dns_sockets(self, host: str) -> bool:
-        """Report whether the host's name server may delay queries, but never refuses them."""
-        closed = self.hosts_with(Kind.STOPPED, Kind.OFF, Kind.FLUSHED) | self.model.changes.evicted
-        return host in self.hosts_with(Kind.RESTARTING) - closed
+    def may_silence_manager(self, host: str) -> bool:
+        """Report whether a leader may have gone without a message from this manager."""
+        others = set(self.model.setup.manager_hosts) - {host}
+        # A manager that is cut from all others cannot store that they are down.
+        return any((each.host, each.daemon) == (host, "manager") for each in self.faults) or any(
+            each.host == host or not (each.fault and self._isolates_manager(each.fault))
+            for each in self._silences(host, others)
+        )
 
-    @property
-    def may_silence_managers(self) -> bool:
-        """True if a leader may have gone without a message from another manager."""
-        managers = self.model.setup.manager_hosts
-        return len(managers) > 1 and any({each.host, *each.others} & set(managers) for each in self.faults)
+    def _isolates_manager(self, fault: Fault) -> bool:
+        managers = set(self.model.setup.manager_hosts)
+        return fault.host in managers and fault.others | {fault.host} >= managers
 
-    def _may_be_down(self, worker: str) -> bool:
+    def _silences(self, host: str, managers: Iterable[str]) -> list[Cause]:
+        paths = [Path(process_on(host), process_on(each)) for each in managers]
+        return [e.cause for e in self._of_steps if Harm.SILENCE in e.row.harm and any(map(e.covers, paths))]
+
+    def _is_waited_out(self, cause: Cause) -> bool:
+        """Report whether the leader waits for the worker (docs/cluster-reference.md, "Failure detection")."""
+        fault, setup = cause.fault, self.model.setup
+        if fault is None:
+            return False
+        if fault.announced:
+            return cause.ended - cause.began < _ANNOUNCED_RESTART_S
+        if fault.host not in setup.manager_hosts or not fault.others >= set(setup.remote_workers):
+            return False
+        others = {e.cause.fault for e in self._of_steps if Harm.SILENCE in e.row.harm} - {fault}
+        return not others or (setup.managers > 1 and self._isolates_manager(fault))
+
+    def may_be_down_from(self, worker: str) -> float:
+        """Return the first time at which the worker may be marked down, or infinity."""
         setup = self.model.setup
-        managers = [] if worker in setup.manager_hosts else setup.manager_hosts
-
-        def is_absent(fault: Fault) -> bool:
-            if fault.announced and self._duration_s(lambda each: each == fault) < _ANNOUNCED_RESTART_S:
-                return False
-            return (fault.host, fault.daemon) == (worker, "worker") or fault == Fault(Kind.OFF, worker)
-
-        def is_silenced(fault: Fault) -> bool:
-            if fault.kind in (Kind.IMPAIRED, Kind.NARROWED):
-                return bool(managers) and fault.host in (worker, *managers)
-            return any(fault.separates(worker, each) for each in managers)
-
+        silences = [e for e in self._silences(worker, setup.manager_hosts) if not self._is_waited_out(e)]
         # The last heartbeat can precede a fault by one period. TCP's backoff doubles the time of a cut.
-        silence_s = self._duration_s(is_absent) + 2 * self._duration_s(is_silenced)
-        return silence_s > 2 * setup.heartbeat_s - _RECONNECT_S * setup.slowness
+        limit_s, since, until = 2 * setup.heartbeat_s - _RECONNECT_S * setup.slowness, -inf, -inf
+        for each in sorted(silences, key=lambda each: each.began):
+            is_absence = each.what is Kind.OFF or (each.fault and each.fault.daemon)
+            since = each.began if each.began > until + setup.heartbeat_s else since
+            until = max(until, each.ended + (0 if is_absence else each.ended - each.began))
+            if until - since > limit_s:
+                return since + limit_s
+        return inf
 
-    def _duration_s(self, selects: Callable[[Fault], bool]) -> float:
-        """Return the time from the first selected fault until the last one had ended."""
-        during = [at for at, each in enumerate(self.steps) if any(map(selects, each.model.faults))]
-        return self.steps[during[-1] + 1].performed - self.steps[during[0]].began if during else 0.0
-
-    def loses_state(self, hosts: set[str]) -> bool:
-        """Report whether one of the hosts may lose its networks or its address translations."""
-        return bool(hosts & (self.hosts_with(Kind.FLUSHED, Kind.OFF) | self.model.changes.evicted))
-
-    def breaks_path(self, hosts: set[str]) -> bool:
-        """Report whether packets between these hosts may be lost. A daemon's outage alone loses none."""
-        if self.loses_state(hosts) or self.hosts_with(Kind.IMPAIRED, Kind.NARROWED, Kind.BLOCKED) & hosts:
-            return True
-        return any(each.separates(*pair) for each in self.faults for pair in combinations(hosts, 2))
-
-    def loses_gateway(self, source: Endpoint, network: str) -> bool:
-        """Report whether a connection passes Docker's bridge, whose rules a starting engine replaces."""
-        return source.name in DOCKER_CONTAINERS and not network and self.model.changes.engine_was_down
+    def unexcused_failures(self, failed: Sequence[Life]) -> list[Life]:
+        """Return the failed tasks of each service that has more of them than crashes."""
+        suspects = [each for each in failed if not self.excuses_on(Harm.FAILED, Path(each, each))]
+        counts = Counter(each.owner for each in suspects)
+        return [e for e in suspects if counts[e.owner] > len(causes.crashes(self.steps, e.owner))]
 
     @cached_property
     def ended(self) -> list[Endpoint]:
@@ -172,23 +201,19 @@ class Round:
     def survived(self, *endpoints: Endpoint) -> bool:
         return not any(each.id == gone.id for each in endpoints for gone in self.ended)
 
-    @cached_property
-    def churned(self) -> set[str]:
-        """The services and containers of which a task or endpoint has started or ended."""
-        changes = self.model.changes
-        ended = {each.name if each.owner == ATTACHED else each.owner for each in self.ended}
-        return ended | self.started | changes.replaced | set(changes.lost_tasks)
+    def _had_to_end(self, task: Endpoint) -> bool:
+        gone = self.life(task).gone
+        changes = next((e for e in reversed(self.steps) if e.began <= gone), self.steps[0]).model.changes
+        return (
+            task.owner in changes.replaced
+            or task.host in changes.emptied
+            or (task.owner, task.host) in changes.barred
+            or (self.may_replace(task.owner, task.host) and gone >= self.may_be_down_from(task.host))
+        )
 
     def lost_without_cause(self) -> list[Endpoint]:
         changes = self.model.changes
-        suspects = [
-            e
-            for e in self.ended
-            if e.owner not in (ATTACHED, *changes.replaced)
-            and e.host not in changes.emptied
-            and (e.owner, e.host) not in changes.barred
-            and not self.may_replace(e.owner, e.host)
-        ]
+        suspects = [each for each in self.ended if each.owner != ATTACHED and not self._had_to_end(each)]
         excess = Counter(each.owner for each in suspects) - changes.lost_tasks
         containers = [e for e in self.ended if e.name in DOCKER_CONTAINERS and e.name not in changes.replaced]
         return [each for each in suspects if each.owner in excess] + [
@@ -212,13 +237,13 @@ def mtu_range(steps: Sequence[Step], network: Network, host: str) -> range:
     return range(lowest, highest + 1)
 
 
-def _watched_since(steps: Sequence[Step], repaired: float) -> float:
+def _watched_since(steps: Sequence[Step], repaired: float, rise_s: float) -> float:
     """Return when the wait for a larger MTU last began: at the repair, or with a new leader meanwhile."""
     since = repaired
     for step, following in pairwise(steps):
         managers = step.model.setup.manager_hosts
         may_elect = any(each.host in managers and each.daemon != "worker" for each in step.model.faults)
-        if may_elect and step.began < since + _MTU_RISE_S:
+        if may_elect and step.began < since + rise_s:
             since = max(since, following.performed)
     return since
 
@@ -230,6 +255,10 @@ def _recent_narrowings(steps: Sequence[Step]) -> list[tuple[Fault, Sequence[Step
         for fault in step.model.faults:
             if fault.kind is Kind.NARROWED and fault not in steps[at - 1].model.faults:
                 ended = next(each.performed for each in steps[at:] if fault not in each.model.faults)
-                narrowings.append((fault, steps[at:], steps[-1].performed - _watched_since(steps, ended)))
-    relapsed = len(narrowings) > 1  # then the rise can take 16 minutes
-    return [(fault, later) for fault, later, age_s in narrowings if relapsed or age_s < _MTU_RISE_S]
+                narrowings.append((fault, steps[at:], ended))
+    rise_s = min(_MTU_RISE_S * 2 ** (len(narrowings) - 1), _LONGEST_MTU_RISE_S)  # each relapse doubles it
+    return [
+        (fault, later)
+        for fault, later, ended in narrowings
+        if steps[-1].performed - _watched_since(steps, ended, rise_s) < rise_s
+    ]

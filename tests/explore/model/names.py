@@ -23,7 +23,18 @@ from tests.explore.model.state import (
 
 Answer = frozenset[str]
 _EMPTY: Final[Answer] = frozenset()
+_DENIALS: Final = ("NOERROR", "NXDOMAIN")
 _LABELS: Final = (*SERVICES, *(f"tasks.{each}" for each in SERVICES), *ALIASES, "sa.1", "sb.2", *CONTAINERS)
+
+
+class Reply(frozenset[str]):
+    """The addresses in a response, and its code."""
+
+    code = "NOERROR"
+
+
+def has_failed(reply: Reply | None) -> bool:
+    return reply is None or reply.code not in _DENIALS
 
 
 @dataclass(frozen=True, eq=False)
@@ -35,6 +46,8 @@ class Lookup:
     ipv6: bool
     answers: tuple[Answer, ...]
     """The right answers. There are several only where the manual allows a choice."""
+    codes: tuple[str, ...] = (*_DENIALS, "SERVFAIL")
+    """The right codes for an answer without addresses."""
 
     address: ClassVar = "127.0.0.11"
     port: ClassVar = 53
@@ -43,6 +56,11 @@ class Lookup:
     @property
     def name(self) -> str:
         return f"{self.label}.{self.scope}" if self.scope else self.label
+
+    @property
+    def is_shared(self) -> bool:
+        """True for a name of a whole service."""
+        return self.label.removeprefix("tasks.") in SERVICES + ALIASES
 
     def owners(self, model: Model) -> list[str]:
         return _owners(model, self.label)
@@ -56,11 +74,11 @@ class Lookup:
         ]
         return networks_of(model, self.source), source and source.stack, owners
 
-    def mistake(self, _model: Model, reply: Answer | None) -> str:
+    def mistake(self, _model: Model, reply: Reply | None) -> str:
         if reply in self.answers:
-            return ""
+            return "" if reply or reply.code in self.codes else f"{reply.code} instead of {self.codes[0]}"
         wanted = " or ".join(str(sorted(each)) for each in self.answers)
-        return f"{'no reply' if reply is None else sorted(reply)} instead of {wanted}"
+        return f"{'no reply' if reply is None else sorted(reply) or reply.code} instead of {wanted}"
 
     def __str__(self) -> str:
         return f"{self.source} looks up {self.name} {'AAAA' if self.ipv6 else 'A'}"
@@ -71,13 +89,19 @@ def all_lookups(model: Model, placement: Placement) -> Iterator[Lookup]:
     for source in placement.endpoints:
         networks = list(source.addresses)
         forwarded = _EMPTY if is_internal(model, networks) else frozenset([OUTSIDE_ADDRESS])
-        yield Lookup(source, OUTSIDE_NAME, "", False, (forwarded,))
+        yield Lookup(source, OUTSIDE_NAME, "", False, (forwarded,), ("NXDOMAIN",))
         has_ipv6 = any(model.networks[each].has_ipv6 for each in networks) and not model.setup.emulated
         for label, scope, ipv6 in product(labels, ["", *networks], [False, True][: 1 + has_ipv6]):
             if label != source.name:  # a task also knows its own name on the ingress network
                 found = _candidates(model, placement, source, label, [scope] if scope else networks)
                 answers = [frozenset(one for one in each if (":" in one) == ipv6) for each in found]
-                yield Lookup(source, label, scope, ipv6, _first(answers, ordered=source.owner != ATTACHED))
+                first = _first(answers, ordered=source.owner != ATTACHED)
+                yield Lookup(source, label, scope, ipv6, first, _codes(found))
+
+
+def _codes(found: list[list[str]]) -> tuple[str, ...]:
+    """Tell an unknown name from one that lacks an IP version. A service without tasks may be either."""
+    return ("NXDOMAIN",) if not found else ("NOERROR",) if all(found) else _DENIALS
 
 
 def answer_of_own_servers(client: str, traits: frozenset[str]) -> Answer:

@@ -74,15 +74,18 @@ class Route:
     def hosts(self) -> set[str]:
         return {self.source.host, self.via, *(each.host for each in self.servers)} - {""}
 
+    def preferred(self, model: Model) -> tuple[Endpoint, ...]:
+        prefers_node = self.service in model.services and model.services[self.service].prefers_node
+        local = tuple(each for each in self.servers if each.host == (self.via or self.source.host))
+        return local if prefers_node and local else self.servers
+
     def mistake(self, model: Model, reply: str | None) -> str:
         """Return what is wrong with the reply to a new connection in a settled swarm."""
         expected = self.verdict(model) if self.servers else Verdict.DENIED
         if reply is None:
             return f"no answer from {_names(self.servers)}" if expected.passes else ""
         server, port, client = reply.split()[:3]
-        preferred = self.servers
-        if self.service in model.services and model.services[self.service].prefers_node:
-            preferred = tuple(e for e in preferred if e.host == (self.via or self.source.host)) or preferred
+        preferred = self.preferred(model)
         if expected is Verdict.DENIED:
             return f"denied, but {server} answers"
         if all(each.id != server for each in preferred):

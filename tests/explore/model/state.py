@@ -239,6 +239,8 @@ class Fault:
     mtu: int = 0
     announced: bool = False
     """True if the leader is sure to know that the worker only restarts."""
+    loss: float = 1.0
+    delay_s: float = 0.0
 
     def separates(self, one: str, other: str) -> bool:
         return (self.host == one and other in self.others) or (self.host == other and one in self.others)

@@ -1,0 +1,61 @@
+"""An operator who looks on: `status` while a fault lasts, and `node wait` after each change of rules."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Final
+
+from tests.explore.driver.swarm import Swarm
+from tests.explore.model.judge import Reading
+from tests.explore.model.state import Model
+
+_STATUS_S: Final = 3.0
+_POLL_S: Final = 0.1
+
+
+class Watcher:
+    def __init__(self, swarm: Swarm) -> None:
+        self._swarm = swarm
+        self.readings: list[Reading] = []
+        self.confirmations: list[tuple[float, float]] = []
+        """When each successful `node wait` began and returned."""
+        for each in (self._read_status, self._confirm_rules):
+            threading.Thread(target=each, daemon=True).start()
+
+    def _read_status(self) -> None:
+        while True:
+            earlier = set(self._swarm.model.faults)
+            time.sleep(self._swarm.limit_s(_STATUS_S))
+            model = self._swarm.model
+            if earlier.intersection(model.faults) and model.serving_manager():
+                self.readings.append(self._run(model, "status"))
+
+    def _confirm_rules(self) -> None:
+        known = {}
+        while True:
+            time.sleep(self._swarm.limit_s(_POLL_S))
+            model = self._swarm.model
+            earlier, known = known, _rules(model)
+            if model.serving_manager() and any(known.get(name, e) != e for name, e in earlier.items()):
+                reading = self._run(model, "node", "wait", f"--timeout={self._swarm.limit_s(5):.0f}s")
+                self.confirmations += [reading[:2]] * reading.is_green
+
+    def _run(self, model: Model, *words: str) -> Reading:
+        """Run a command in a process of its own, since `Swarm.attempt` redirects this one's output."""
+        run_dir = self._swarm.lab.run_dir(model.serving_manager())
+        variables = {"SWARMNET_RUN_DIR": str(run_dir), "SWARMNET_CONTEXT": "default"}
+        argv, asked = [Path(sys.executable).with_name("swarmnet"), *words], time.monotonic()
+        done = subprocess.run(argv, env=variables, capture_output=True, check=False)
+        return Reading(asked, time.monotonic(), done.returncode == 0)
+
+
+def _rules(model: Model) -> dict[str, object]:
+    rules = {name: (each.policy, each.allow_from) for name, each in model.networks.items()}
+    return rules | {
+        name: (each.allow_from, each.allow_to, each.egress_policy, {e.source for e in each.ports.values()})
+        for name, each in model.services.items()
+    }

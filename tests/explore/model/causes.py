@@ -1,0 +1,133 @@
+"""The faults and changes of a round, each with its times. `excuses.py` says what each may disturb."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from itertools import pairwise
+from math import inf
+
+from tests.explore.model.state import EngineState, Fault, Kind, Model
+
+
+@dataclass(frozen=True)
+class Step:
+    """An action, from before it was performed until the next began, and the state to which it led."""
+
+    began: float
+    performed: float
+    model: Model
+    line: str = ""
+
+
+@dataclass(frozen=True)
+class Life:
+    """What was seen of a task or container. By default it serves from before the round until after it."""
+
+    id: str
+    owner: str
+    """The service, or the container's name."""
+    host: str
+    addresses: frozenset[str] = frozenset()
+    checks_port: bool = False
+    created: float = -inf
+    """The last time at which it was not assigned yet."""
+    serving: float = -inf
+    """The first time at which it had a process and was reported as running."""
+    wanted: float = inf
+    """The last time at which it was not told to stop yet."""
+    alive: float = inf
+    """The last time at which it had not ended yet."""
+    gone: float = inf
+
+
+class Change(Enum):
+    """The causes beside the kinds of faults."""
+
+    COMMAND = auto()
+    """Any line of a plan."""
+    START = auto()
+    UNCHECKED_START = auto()
+    STOP = auto()
+    END = auto()
+    CRASH = auto()
+    CONTAINER_START = auto()
+    CONTAINER_END = auto()
+    EVICTION = auto()
+    ENGINE_DOWN = auto()
+    DOWN = auto()
+    ORPHANED = auto()
+    MISSED_KEY = auto()
+
+
+@dataclass(frozen=True)
+class Cause:
+    what: Kind | Change
+    began: float
+    in_force: float
+    """The time by which it had surely begun."""
+    ended: float
+    """The time by which it had surely ended."""
+    host: str = ""
+    subject: str = ""
+    """The ID of a task, or the name of a service, container or network."""
+    fault: Fault | None = None
+    line: str = ""
+    ending: float = inf
+    """The time until which a fault surely lasted."""
+
+
+def of_faults(steps: Sequence[Step]) -> list[Cause]:
+    causes = []
+    for at, (before, step) in enumerate(pairwise(steps), 1):
+        now = step.model.faults
+        for fault in (e for e in dict.fromkeys(now) if now.count(e) > before.model.faults.count(e)):
+            last = next((each for each in steps[at:] if fault not in each.model.faults), steps[-1])
+            times = step.began, step.performed, last.performed
+            causes.append(Cause(fault.kind, *times, fault.host, "", fault, step.line, last.began))
+    return [_until_repairable(e, causes) if e.what is Kind.FLUSHED else e for e in causes]
+
+
+def _until_repairable(flush: Cause, causes: Sequence[Cause]) -> Cause:
+    """End a flush at once, or when its worker is back."""
+    absences = (each.ended for each in causes if (each.host, each.fault.daemon) == (flush.host, "worker"))
+    return replace(flush, ended=max([flush.in_force, *absences]))
+
+
+def of_commands(steps: Sequence[Step]) -> Iterator[Cause]:
+    for before, step in pairwise(steps):
+        old, new = before.model, step.model
+        yield (cause := Cause(Change.COMMAND, step.began, step.performed, step.performed, line=step.line))
+        for host in new.changes.evicted - old.changes.evicted:
+            yield replace(cause, what=Change.EVICTION, host=host)
+        for name in (new.changes.replaced - old.changes.replaced) & old.containers.keys():
+            yield replace(cause, what=Change.CONTAINER_END, subject=name)
+        for name in new.containers.keys() - old.containers.keys():
+            yield replace(cause, what=Change.CONTAINER_START, subject=name)
+        if old.engine is EngineState.UP and new.engine is EngineState.DOWN:
+            yield replace(cause, what=Change.ENGINE_DOWN)
+
+
+def crashes(steps: Sequence[Step], name: str) -> list[float]:
+    """Return when each of the service's tasks was made to fail. Scaling down fails none."""
+    times = []
+    for before, step in pairwise(steps):
+        old, new = (each.model.services.get(name) for each in (before, step))
+        if old and new and old.replicas == new.replicas:
+            lost = step.model.changes.lost_tasks[name] - before.model.changes.lost_tasks[name]
+            times += [step.began] * lost
+    return times
+
+
+def of_task(steps: Sequence[Step], life: Life) -> Iterator[Cause]:
+    def cause(what: Change, began: float, ended: float) -> Cause:
+        return Cause(what, began, ended, ended, life.host, life.id)
+
+    if life.created > -inf:
+        what = Change.START if life.checks_port else Change.UNCHECKED_START
+        yield cause(what, life.created, min(life.serving, life.gone))
+    if life.gone < inf:
+        yield cause(Change.STOP, min(life.wanted, life.alive), life.gone)
+        has_crashed = any(each <= life.gone for each in crashes(steps, life.owner))
+        yield cause(Change.CRASH if has_crashed else Change.END, life.alive, life.gone)

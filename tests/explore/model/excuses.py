@@ -1,0 +1,285 @@
+"""The table of excuses: for each cause, what may fail, on which paths, and for how long.
+
+An excuse opens when its cause begins. Whatever has no row, such as a small delay, excuses nothing.
+All seconds are multiplied by `Setup.slowness`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from enum import Flag, auto
+from itertools import pairwise
+from math import inf
+from typing import Final, NamedTuple
+
+from tests.explore.model.causes import Cause, Change, Life
+from tests.explore.model.state import CONTAINERS, DOCKER_CONTAINERS, Kind
+
+NEWS_S: Final = 4.0
+"""The time in which a sound node learns of a change. The manual says usually one second."""
+APPLIED: Final = None
+"""In place of seconds: until the check's `node wait` returns."""
+BEFOREHAND: Final = -inf
+
+
+class Harm(Flag):
+    LOSS = auto()
+    """Packets are lost."""
+    RESET = auto()
+    """Open connections break, even idle ones."""
+    HIDDEN = auto()
+    """The server is out of names and balancers."""
+    DEMOTED = auto()
+    """The server is out of its service's names and balancers, unless it is the last."""
+    LAG = auto()
+    """The news that the server has started or ended is late."""
+    FROZEN = auto()
+    """The balancer does not avoid a dead server."""
+    DNS_WAITS = auto()
+    DNS_FAILS = auto()
+    RULES = auto()
+    """Rules and names are those before or after the command."""
+    FAILED = auto()
+    """The server's task is recorded as failed."""
+    SILENCE = auto()
+    """The client's host misses heartbeats to the server's."""
+
+
+class Path(NamedTuple):
+    client: Life
+    server: Life
+    via: str = ""
+    """The host whose published port is used."""
+    overlay: str = ""
+    encrypted: bool = False
+
+    @property
+    def hosts(self) -> list[str]:
+        return [each for each in (self.client.host, self.via, self.server.host) if each]
+
+    @property
+    def balancer(self) -> str:
+        return self.via or self.client.host
+
+
+# The paths that a cause concerns.
+def everywhere(_cause: Cause, _path: Path) -> bool:
+    return True
+
+
+def on_host(cause: Cause, path: Path) -> bool:
+    return cause.host in path.hosts
+
+
+def over_link(cause: Cause, path: Path) -> bool:
+    return cause.host in path.hosts and len(set(path.hosts)) > 1
+
+
+def in_tunnel(cause: Cause, path: Path) -> bool:
+    return bool(path.overlay) and (cause.host == path.balancer) != (cause.host == path.server.host)
+
+
+def in_rekeyed_tunnel(cause: Cause, path: Path) -> bool:
+    return path.overlay == cause.subject and in_tunnel(cause, path)
+
+
+def across_cut(cause: Cause, path: Path) -> bool:
+    return any(cause.fault.separates(*hop) for hop in pairwise(path.hosts))
+
+
+def beside_cut(cause: Cause, path: Path) -> bool:
+    return not {cause.host, *cause.fault.others}.isdisjoint(path.hosts)
+
+
+def through_host_rules(cause: Cause, path: Path) -> bool:
+    return on_host(cause, path) and bool(path.via or path.encrypted or not path.overlay)
+
+
+def balanced_on_host(cause: Cause, path: Path) -> bool:
+    return cause.host == path.balancer
+
+
+def to_host(cause: Cause, path: Path) -> bool:
+    return cause.host == path.server.host != path.balancer
+
+
+def to_new_task(_cause: Cause, path: Path) -> bool:
+    return path.server.created > -inf
+
+
+def to_new_task_on_host(cause: Cause, path: Path) -> bool:
+    return cause.host == path.server.host and to_new_task(cause, path)
+
+
+def to_subject(cause: Cause, path: Path) -> bool:
+    return cause.subject in (path.server.id, path.server.owner)
+
+
+def from_subject(cause: Cause, path: Path) -> bool:
+    return cause.subject in (path.client.id, path.client.owner)
+
+
+def at_subject(cause: Cause, path: Path) -> bool:
+    return to_subject(cause, path) or from_subject(cause, path)
+
+
+def to_named_service(cause: Cause, path: Path) -> bool:
+    return path.server.owner in cause.line.split()
+
+
+def at_container(cause: Cause, path: Path) -> bool:
+    return any(e.host == cause.host and e.owner in CONTAINERS + DOCKER_CONTAINERS for e in path[:2])
+
+
+def through_engine(_cause: Cause, path: Path) -> bool:
+    return path.client.owner in DOCKER_CONTAINERS and bool(path.via or not path.overlay) and (
+        path.server.host != path.client.host or bool(path.server.id)
+    )  # fmt: skip
+
+
+# The causes of a kind to which a row applies.
+def verb(*verbs: str) -> Callable[[Cause], bool]:
+    return lambda cause: cause.line.startswith(verbs)
+
+
+def of_worker(cause: Cause) -> bool:
+    return cause.fault.daemon == "worker"
+
+
+def is_lossy(cause: Cause) -> bool:
+    """Report whether packets are lost, or delayed by more than a long-distance link does."""
+    return cause.fault.loss > 0 or cause.fault.delay_s > 0.1
+
+
+def stalls_tcp(cause: Cause) -> bool:
+    return cause.fault.loss > 0.1 or cause.fault.delay_s > 1
+
+
+def hinders_manager(cause: Cause) -> bool:
+    return cause.host.startswith("m") and not of_worker(cause) and is_lossy(cause)
+
+
+@dataclass(frozen=True, eq=False)
+class Row:
+    name: str
+    causes: tuple[Kind | Change, ...]
+    harm: Harm
+    scope: Callable[[Cause, Path], bool]
+    after_s: float | None
+    """How long the excuse outlasts its cause, or APPLIED."""
+    page: str
+    when: Callable[[Cause], bool] = lambda _: True
+    avoided_s: float = inf
+    """How soon after the cause's start balancers and names must prefer a sound server, if there is one."""
+    shown_s: float = inf
+    """How soon after the cause's start `status` must report a loss that goes on."""
+
+
+_DEAD: Final = Harm.LOSS | Harm.HIDDEN
+_NO_DNS: Final = Harm.DNS_WAITS | Harm.DNS_FAILS
+_OFF_NETWORK: Final = _DEAD | Harm.RESET | _NO_DNS
+_AWAY: Final = Kind.STOPPED, Kind.RESTARTING, Kind.PAUSED
+_BALANCING: Final = "network-reference.md#load-balancing"
+_DETECTION: Final = "cluster.md#worker-failure-detection"
+_FAILURES: Final = "concepts.md#failures"
+_PROBES: Final = "underlay-reference.md#probes"
+_WAIT: Final = "cluster-reference.md#node-wait"
+
+# fmt: off
+TABLE: Final = (
+    # Commands and tasks
+    Row("change not confirmed", (Change.COMMAND,), Harm.RULES, everywhere, APPLIED, _WAIT),
+    Row("client ended", (Change.END, Change.CRASH), _OFF_NETWORK, from_subject, APPLIED, _BALANCING),
+    Row("server ended", (Change.END,), _DEAD | Harm.RESET, to_subject, APPLIED, _BALANCING,
+        avoided_s=BEFOREHAND),
+    Row("server crashed", (Change.CRASH,), _DEAD | Harm.RESET, to_subject, APPLIED, _BALANCING,
+        avoided_s=NEWS_S),
+    Row("server stopping", (Change.STOP,), Harm.HIDDEN, to_subject, 0, _BALANCING),
+    Row("server starting", (Change.START, Change.UNCHECKED_START), Harm.HIDDEN, to_subject, NEWS_S,
+        "network-reference.md#dns"),
+    Row("no health check", (Change.UNCHECKED_START,), Harm.LOSS, to_subject, 0.5,
+        "services.md#health-checks"),
+    Row("no health check", (Change.CONTAINER_START,), Harm.LOSS, to_subject, 2, "services.md#health-checks"),
+    Row("failing update", (Change.COMMAND,), Harm.FAILED, to_named_service, 0, "services.md#rolling-updates",
+        verb("service break")),
+    Row("container ended", (Change.CONTAINER_END,), _OFF_NETWORK, at_subject, APPLIED, _WAIT),
+    Row("node evicted", (Change.EVICTION,), _OFF_NETWORK | Harm.LAG | Harm.FAILED, on_host, APPLIED,
+        "cluster.md#patch-all-hosts"),
+
+    # Daemons. The kernel keeps forwarding without them.
+    Row("resolver stopped", (Kind.STOPPED,), _NO_DNS, balanced_on_host, NEWS_S, _FAILURES, of_worker,
+        shown_s=18),
+    Row("resolver hangs", (Kind.PAUSED,), Harm.DNS_WAITS, balanced_on_host, 0, _FAILURES, of_worker,
+        shown_s=18),
+    Row("resolver restarts", (Kind.RESTARTING,), Harm.DNS_WAITS, balanced_on_host, 2,
+        "performance.md#availability"),
+    Row("worker away", _AWAY, Harm.FROZEN, balanced_on_host, 10, "cluster.md#restart-a-worker", of_worker),
+    Row("worker away", _AWAY, Harm.DEMOTED, over_link, 10, _BALANCING, of_worker),
+    Row("worker away", _AWAY, Harm.LAG, on_host, APPLIED, "cluster.md#restart-a-worker", of_worker),
+    Row("worker away", _AWAY, Harm.SILENCE, balanced_on_host, 0, _DETECTION, of_worker),
+    Row("manager away", (*_AWAY, Kind.OFF, Kind.CUT, Kind.IMPAIRED), Harm.LAG, to_new_task, APPLIED,
+        "policy-reference.md#guarantees-and-limits", hinders_manager),
+    Row("engine down", (Change.ENGINE_DOWN,), Harm.LOSS | _NO_DNS, through_engine, APPLIED, "docker.md"),
+
+    # Hosts. After a power loss, the benchmark's median must be 1.6 s; a single case gets three times that.
+    Row("power lost", (Kind.OFF,), _OFF_NETWORK, on_host, APPLIED, "performance.md#availability",
+        lambda cause: not verb("shutdown")(cause), avoided_s=4.8, shown_s=18),
+    Row("host shut down", (Kind.OFF,), _OFF_NETWORK, on_host, APPLIED, "cluster.md#shut-down-a-host",
+        verb("shutdown"), avoided_s=BEFOREHAND, shown_s=18),
+    Row("host off", (Kind.OFF,), Harm.SILENCE, balanced_on_host, 0, _DETECTION),
+    Row("rules flushed", (Kind.FLUSHED,), Harm.LOSS | Harm.RESET, through_host_rules, 30 + NEWS_S,
+        "network-reference.md#repair", verb("flush")),
+    Row("rules flushed", (Kind.FLUSHED,), Harm.DEMOTED, over_link, 40, _PROBES, verb("flush")),
+    Row("new address", (Kind.FLUSHED,), _OFF_NETWORK | Harm.LAG, on_host, 30,
+        "underlay-reference.md#address-changes", lambda cause: not verb("flush")(cause)),
+
+    # Links
+    Row("partition", (Kind.CUT,), Harm.LOSS, across_cut, 5, _PROBES, avoided_s=10, shown_s=25),
+    Row("partition", (Kind.CUT,), Harm.HIDDEN, across_cut, APPLIED, "concepts.md"),
+    Row("partition", (Kind.CUT,), Harm.DEMOTED, across_cut, 10, _PROBES),
+    Row("partition", (Kind.CUT,), Harm.DEMOTED, to_host, APPLIED, _BALANCING),
+    Row("partition", (Kind.CUT,), Harm.LAG, beside_cut, APPLIED, _WAIT),
+    Row("partition", (Kind.CUT,), Harm.SILENCE, across_cut, 0, _DETECTION),
+    Row("tunnels blocked", (Kind.BLOCKED,), Harm.LOSS, in_tunnel, 5, "performance.md#availability",
+        avoided_s=10, shown_s=25),
+    Row("tunnels blocked", (Kind.BLOCKED,), Harm.DEMOTED, over_link, 10, _PROBES),
+    Row("lossy link", (Kind.IMPAIRED,), Harm.LOSS | _NO_DNS, over_link, 1, "labs.md#the-network", is_lossy),
+    Row("lossy link", (Kind.IMPAIRED,), Harm.SILENCE, over_link, 0, _DETECTION, stalls_tcp),
+    Row("lossy gossip", (Kind.IMPAIRED, Kind.GOSSIP_IMPAIRED, Kind.NARROWED), Harm.DEMOTED, over_link, 10,
+        _BALANCING, is_lossy),
+    Row("lossy gossip", (Kind.IMPAIRED, Kind.GOSSIP_IMPAIRED, Kind.NARROWED), Harm.LAG, over_link, APPLIED,
+        _WAIT, is_lossy),
+    Row("narrow link", (Kind.NARROWED,), Harm.SILENCE, over_link, 0, _DETECTION),
+    Row("narrow link", (Kind.NARROWED,), Harm.FAILED, to_new_task_on_host, APPLIED,
+        "underlay-reference.md#mtu"),
+
+    # Workers that were silent for long enough to be marked down
+    Row("node down", (Change.DOWN,), Harm.DEMOTED | Harm.LAG, on_host, APPLIED, _BALANCING),
+    Row("node down", (Change.DOWN,), _OFF_NETWORK, at_container, APPLIED, "runtime-reference.md"),
+    Row("task orphaned", (Change.ORPHANED,), _OFF_NETWORK, at_subject, APPLIED, _DETECTION,
+        avoided_s=NEWS_S),
+    Row("key missed", (Change.MISSED_KEY,), Harm.LOSS | Harm.DEMOTED, in_rekeyed_tunnel, APPLIED,
+        "encryption-reference.md#deadline"),
+)
+# fmt: on
+
+
+@dataclass(frozen=True, eq=False)
+class Excuse:
+    """A row that a cause has opened."""
+
+    row: Row
+    cause: Cause
+    until: float
+
+    def covers(self, path: Path, sent: float = -inf, finished: float = inf) -> bool:
+        return self.cause.began <= finished and sent <= self.until and self.row.scope(self.cause, path)
+
+
+def opened_by(causes: Iterable[Cause], applied: float, slowness: float) -> Iterator[Excuse]:
+    causes = list(causes)
+    for row in TABLE:
+        for cause in (each for each in causes if each.what in row.causes and row.when(each)):
+            ended = min(cause.ended, applied)
+            yield Excuse(row, cause, applied if row.after_s is APPLIED else ended + row.after_s * slowness)

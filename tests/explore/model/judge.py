@@ -1,0 +1,212 @@
+"""The ruling on one probe, by its own times and the excuses that were open then."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache
+from math import inf
+from typing import NamedTuple
+
+from tests.explore.model.access import Verdict
+from tests.explore.model.causes import Life
+from tests.explore.model.excuses import NEWS_S, Excuse, Harm, Path
+from tests.explore.model.history import Round, process_on
+from tests.explore.model.names import Answer, Lookup, has_failed
+from tests.explore.model.routes import Route, ToPort
+from tests.explore.model.state import OUTSIDE, OUTSIDE_NAME, Kind
+
+
+class Result(NamedTuple):
+    target: Route | Lookup
+    sent: float
+    finished: float
+    """When the reply or error came. After a timeout, when the reply was due."""
+    reply: str | Answer | None
+    timed_out: bool = False
+
+
+@dataclass(frozen=True)
+class Ruling:
+    mistake: str = ""
+    excuses: Sequence[Excuse] = ()
+    """The excuses under which the probe was free to fail, whether or not it did."""
+
+
+class Reading(NamedTuple):
+    """A run of `status`."""
+
+    asked: float
+    answered: float
+    is_green: bool
+
+
+class Judge:
+    def __init__(self, round_: Round) -> None:
+        self._round = round_
+        self._slowness = round_.model.setup.slowness
+        self._on = cache(round_.excuses_on)
+        self._verdicts = cache(lambda route: [route.outcomes([each]).pop() for each in round_.models])
+        self._bases = cache(lambda lookup: [lookup.basis(each) for each in round_.models])
+
+    def rule(self, result: Result) -> Ruling:
+        return self._lookup(result) if isinstance(result.target, Lookup) else self._connection(result)
+
+    def open(self, harm: Harm, path: Path, result: Result) -> list[Excuse]:
+        return [
+            e for e in self._on(harm, path) if e.cause.began <= result.finished and result.sent <= e.until
+        ]
+
+    def path(self, route: Route, server: Life) -> Path:
+        model = self._round.model
+        network = model.ingress if route.overlay == "ingress" else model.networks.get(route.overlay)
+        encrypted = route.encrypted or bool(network and network.encrypted)
+        return Path(self._round.life(route.source), server, route.via, route.overlay, encrypted)
+
+    def _begun(self, result: Result) -> int:
+        return max(1, sum(each.began <= result.finished for each in self._round.steps))
+
+    def _unconfirmed(self, result: Result) -> Ruling:
+        client = self._round.life(result.target.source)
+        return Ruling(excuses=self._on(Harm.RULES, Path(client, client))[:1])
+
+    def _possible_verdicts(self, result: Result) -> set[Verdict]:
+        route, round_ = result.target, self._round
+        verdicts = self._verdicts(route)[: self._begun(result)]
+        # `node wait` does not wait for the orchestrator, on which a task's networks and host ports depend.
+        awaits_tasks = isinstance(route, ToPort) and route.publisher in round_.model.changes.replaced
+        if awaits_tasks or Verdict.UNDEFINED in verdicts:
+            return set(verdicts)
+        return set(verdicts[round_.confirmed_step(result.sent) :])
+
+    def _connection(self, result: Result) -> Ruling:
+        route, verdicts = result.target, self._possible_verdicts(result)
+        if len(verdicts) > 1 or Verdict.UNDEFINED in verdicts:
+            return self._unconfirmed(result)
+        servers = self._servers(route.service, result) or list(map(self._round.life, route.servers))
+        paths = [self.path(route, each) for each in servers]
+        answerer, port = result.reply.split()[:2] if result.reply else ("", "")
+        if answerer and all(each.id != answerer for each in servers):  # it may have an ended one's address
+            ended = [one for each in paths for one in self.open(Harm.RESET, each, result)]
+            return Ruling("" if ended else f"{answerer} answers", ended)
+        if verdicts == {Verdict.DENIED}:
+            return Ruling(f"denied, but {answerer} answers" if answerer else "")
+        if route.service:
+            excuses = self._balanced_loss(paths, result)
+        else:
+            excuses = [one for each in paths for one in self.open(Harm.LOSS, each, result)]
+        if answerer:
+            return Ruling("" if int(port) == route.target_port() else f"port {port} answers", excuses)
+        return Ruling("" if excuses else "no answer", excuses)
+
+    def _servers(self, owner: str, result: Result) -> list[Life]:
+        return [each for each in self._round.lives_of(owner) if each.created <= result.finished]
+
+    def _balanced_loss(self, paths: Sequence[Path], result: Result) -> list[Excuse]:
+        excuses = []
+        if not any(self._is_sure(each, result) for each in paths):
+            excuses += [one for each in paths for one in self.open(Harm.LOSS, each, result)]
+            if all(hidden := [self.open(Harm.HIDDEN, each, result) for each in paths]):
+                excuses += [each[0] for each in hidden]
+        for path in paths:
+            excuses += self._unavoided(path, result) + self._late_news(path, result)
+        return excuses
+
+    def _is_sure(self, path: Path, result: Result) -> bool:
+        """Report whether the balancer must know the server, and rank it above a dead one."""
+        doubts = self.open(Harm.LOSS | Harm.HIDDEN | Harm.DEMOTED, path, result)
+        return not doubts and not self._late_news(path, result)
+
+    def _late_news(self, path: Path, result: Result) -> list[Excuse]:
+        server = path.server
+        has_changed = server.created > -inf or server.alive <= result.finished
+        return self.open(Harm.LAG, path, result) if has_changed else []
+
+    def _unavoided(self, path: Path, result: Result) -> list[Excuse]:
+        """Return the losses that the balancer need not have noticed yet."""
+        losses = self.open(Harm.LOSS, path, result)
+        if losses and self.open(Harm.FROZEN, path, result):
+            return losses
+        return [e for e in losses if result.sent <= e.cause.in_force + e.row.avoided_s * self._slowness]
+
+    def _lookup(self, result: Result) -> Ruling:
+        lookup, round_, reply = result.target, self._round, result.reply
+        client, bases = round_.life(lookup.source), self._bases(lookup)[: self._begun(result)]
+        if any(each != bases[0] for each in bases):
+            return self._unconfirmed(result)
+        if cut_off := self.open(Harm.HIDDEN, Path(client, process_on(client.host)), result):
+            return Ruling(excuses=cut_off)
+        paths = [
+            Path(client, server, overlay=lookup.scope or next(iter(lookup.source.addresses), ""))
+            for owner in lookup.owners(round_.models[0])
+            for server in self._servers(owner, result)
+        ]
+        rulings = [self._answer(each, paths, result) for each in lookup.answers]
+        ruling = min(rulings, key=lambda each: bool(each.mistake))
+        is_forwarded = lookup.label == OUTSIDE_NAME or not all(lookup.answers) or ruling.excuses
+        resolver = Path(client, process_on(OUTSIDE if is_forwarded else client.host))
+        if has_failed(reply):
+            excuses = self.open(Harm.DNS_WAITS if result.timed_out else Harm.DNS_FAILS, resolver, result)
+            return Ruling("" if excuses else lookup.mistake(round_.model, reply), excuses)
+        return Ruling(ruling.mistake, [*self.open(Harm.DNS_WAITS, resolver, result), *ruling.excuses])
+
+    def _answer(self, expected: Answer, paths: Sequence[Path], result: Result) -> Ruling:
+        """Compare a reply with an answer that was right at the last check."""
+        lookup, reply = result.target, result.reply or frozenset()
+        holders = [e for e in paths if e.server.addresses & expected and e.server.created == -inf]
+        harm = Harm.HIDDEN | Harm.DEMOTED if lookup.is_shared and reply else Harm.HIDDEN
+        absences = {each: self.open(harm, each, result) for each in holders}
+        excuses = [one for each in absences.values() for one in each]
+        required = expected.difference(*(each.server.addresses for each in holders if absences[each]))
+        new = [each for each in paths if each.server.created > -inf]
+        allowed = expected.union(*(each.server.addresses for each in new))
+        if holders and not required:  # the name may now mean another network or service
+            virtual = (
+                self._round.before.virtual_ips.get(e, {}) for e in lookup.owners(self._round.models[0])
+            )
+            allowed = allowed.union(
+                *(each.server.addresses for each in paths), *(one for e in virtual for one in e.values())
+            )
+        if not required <= reply <= allowed or not (
+            reply or any(self._is_unsteady(e, result) for e in paths)
+        ):
+            return Ruling(lookup.mistake(self._round.model, result.reply), excuses)
+        if lookup.is_shared and any(self._is_sure(each, result) for each in holders):
+            listed = reply.difference(*(each.server.addresses for each in new))
+            for path in (e for e in holders if e.server.addresses & listed and self._is_shunned(e, result)):
+                return Ruling(f"{sorted(reply)} still has the dead task on {path.server.host}")
+        return Ruling(excuses=excuses)
+
+    def _is_unsteady(self, path: Path, result: Result) -> bool:
+        return path.server.created > -inf or bool(self.open(Harm.HIDDEN, path, result))
+
+    def _is_shunned(self, path: Path, result: Result) -> bool:
+        """Report whether the server has been dead for so long that names must omit it."""
+        if self.open(Harm.FROZEN, path, result) or self._late_news(path, result):
+            return False
+        return any(
+            each.cause.in_force + max(each.row.avoided_s, NEWS_S) * self._slowness < result.sent
+            and result.finished < each.cause.ending
+            for each in self.open(Harm.LOSS, path, result)
+        )
+
+
+def unreported_losses(
+    rulings: Sequence[tuple[Result, Ruling]], readings: Sequence[Reading], slowness: float
+) -> Iterator[str]:
+    """Yield each fault that had lost probes for longer than `status` may take, while that was green."""
+    losses: dict[Excuse, list[Result]] = {}
+    for result, ruling in rulings:
+        is_watched = isinstance(result.target, Lookup) or result.target.network  # workers probe only tunnels
+        if is_watched and result.reply is None:
+            for excuse in ruling.excuses:
+                if excuse.cause.what is not Kind.CUT or all(each.cause.fault for each in ruling.excuses):
+                    losses.setdefault(excuse, []).append(result)
+    for excuse, lost in losses.items():
+        cause, last = excuse.cause, max(lost, key=lambda each: each.sent)
+        due, until = cause.in_force + excuse.row.shown_s * slowness, min(cause.ending, last.sent)
+        if green := [
+            each for each in readings if each.is_green and due < each.asked <= each.answered < until
+        ]:
+            age_s = green[-1].asked - cause.in_force
+            yield f"`status` is green {age_s:.0f} s after `{cause.line}`, which still breaks {last.target}"

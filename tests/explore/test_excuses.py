@@ -1,0 +1,211 @@
+"""The table of excuses, without a lab. Each round begins at second 0, and its first line at second 10."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from tests.explore import plan as plans
+from tests.explore.driver import prober
+from tests.explore.model import shares
+from tests.explore.model.causes import Change, Life, Step
+from tests.explore.model.excuses import TABLE
+from tests.explore.model.history import Round, mtu_range
+from tests.explore.model.judge import Judge, Reading, Result, unreported_losses
+from tests.explore.model.names import Reply, all_lookups
+from tests.explore.model.routes import all_routes
+from tests.explore.model.state import OUTSIDE, Endpoint, Kind, Model, Network, Placement, Setup
+
+PORT = "published={},protocol=tcp,target=80,mode={},client-address=default,from=any,host-ip=any"
+OPENING = (
+    "network create ingress --ingress",
+    "network create n1 --opt=policy=enforce",
+    "service create sa --network=name=n1 --replicas=2 --allow-from=sb "
+    f"--publish={PORT.format(8080, 'ingress')}",
+    "service create sb --network=name=n1",
+    "check",
+)
+ON_W1, ON_W2, VIRTUAL = "10.0.0.1", "10.0.0.2", "10.0.0.8"
+FIRST = Endpoint("a1", "sa.1", "sa", "w1", {"n1": [ON_W1]})
+SECOND = Endpoint("a2", "sa.2", "sa", "w2", {"n1": [ON_W2]})
+CLIENT = Endpoint("b1", "sb.1", "sb", "w3", {"n1": ["10.0.0.3"]})
+PLACEMENT = Placement(
+    (FIRST, SECOND, CLIENT),
+    {"sa": {"n1": [VIRTUAL]}, "sb": {"n1": ["10.0.0.9"]}},
+    (Endpoint(OUTSIDE, OUTSIDE, "", OUTSIDE, {"": ["10.133.0.31"]}),),
+)
+ENDED = Life("a1", "sa", "w1", frozenset([ON_W1]), wanted=10, alive=12, gone=12)
+CUT = "partition w1 w3 both; wait 40; heal"
+OFF = "power-off w1; wait 40; boot w1"
+
+
+def round_of(lines, *lives, heartbeat_s=5, **fields):
+    model = Model(Setup(3, heartbeat_s=heartbeat_s))
+    for line in OPENING:
+        model = plans.after(model, line)
+    steps = [Step(0, 0, model)]
+    for line in f"wait 10; {lines}; wait 60".split("; "):
+        now, wait_s = steps[-1].performed, float(line[5:]) if line.startswith("wait") else 0
+        steps.append(Step(now, now + wait_s, plans.after(steps[-1].model, line), line))
+    after = replace(PLACEMENT, endpoints=PLACEMENT.endpoints[ENDED in lives :])
+    return Round(steps, PLACEMENT, after, {e.id: e for e in lives}, applied=steps[-1].performed, **fields)
+
+
+def connect(round_, address, at, reply=None):
+    routes = all_routes(round_.models[0], PLACEMENT)
+    result = Result(
+        next(e for e in routes if (e.source, e.address) == (CLIENT, address)), at, at + 0.1, reply
+    )
+    return result, Judge(round_).rule(result)
+
+
+def accepts(round_, address, at, reply=None):
+    return not connect(round_, address, at, reply)[1].mistake
+
+
+def test_every_cause_has_a_row_and_every_row_a_page():
+    assert {one for each in TABLE for one in each.causes} == {*Kind, *Change}
+    for file, _, anchor in (each.page.partition("#") for each in TABLE):
+        titles = re.findall(r"(?m)^#+ (.*)", (Path(__file__).parents[2] / "docs" / file).read_text())
+        assert anchor in ["", *(each.lower().replace(" ", "-") for each in titles)], file
+
+
+@pytest.mark.parametrize("host", ["m1", "w1"])
+def test_a_delay_of_50_ms_excuses_nothing(host):
+    round_ = round_of(f"impair {host} all 0 0.05; wait 6; heal", ENDED, marked_down=frozenset(["w1"]))
+    assert not any(each.cause.fault for each in round_.excuses)
+    assert (round_.at_risk, round_.may_silence_manager("m1")) == (set(), False)
+    assert round_.lost_without_cause() == [FIRST]
+
+
+@pytest.mark.parametrize(
+    ("lines", "lives", "address", "excused"),
+    [
+        (CUT, [], ON_W1, [13, 18, 30, 52]),
+        (CUT, [], ON_W2, []),
+        (CUT, [], VIRTUAL, [13, 18]),
+        (f"kill w3 worker; {CUT}", [], VIRTUAL, [13, 18, 30, 52]),
+        ("partition w3 w1,w2 both; wait 40; heal", [], ON_W2, [13, 18, 30, 52]),
+        (OFF, [ENDED], VIRTUAL, [13]),
+        ("shutdown w1", [ENDED], VIRTUAL, []),
+        ("kill w1 worker", [], VIRTUAL, []),
+        ("narrow w1 1300", [], ON_W1, []),
+        ("impair w1 all 0.1 0; wait 10; heal", [], ON_W1, [13, 18]),
+        ("flush w3 nftables", [], "10.133.0.31", [13, 18, 30]),
+        ("flush w3 nftables", [], ON_W1, []),
+        ("service update sa --replicas=1", [ENDED], VIRTUAL, []),
+        ("task crash sa 0", [ENDED], VIRTUAL, [13]),
+        ("service update sa --replicas=3", [Life("a3", "sa", "w3", created=10, serving=14)], VIRTUAL, [13]),
+        ("service update sa --replicas=3", [Life("a3", "sa", "w3", frozenset(), True, 10, 14)], VIRTUAL, []),
+    ],
+)
+def test_a_loss_is_excused_only_on_its_paths_and_for_its_time(lines, lives, address, excused):
+    round_ = round_of(lines, *lives)
+    assert [at for at in (9, 13, 18, 30, 52, 65) if accepts(round_, address, at)] == excused
+
+
+def test_bounds_grow_with_the_labs_slowness():
+    assert [accepts(round_of(CUT, heartbeat_s=10), VIRTUAL, at) for at in (29, 31)] == [True, False]
+
+
+def test_denied_traffic_may_pass_only_until_node_wait_returns():
+    round_ = round_of(f"service update sa --allow-from-rm=sb; {CUT}", confirmations=[(9, 11), (12, 14)])
+    assert [accepts(round_, ON_W1, at, "a1 80 10.0.0.3") for at in (13, 15)] == [True, False]
+    assert [accepts(round_, ON_W2, at) for at in (9, 13)] == [False, True]
+
+
+def test_only_a_timed_row_outlasts_node_wait():
+    round_ = replace(round_of(f"service update sa --force; {CUT}"), applied=51).aftermath()
+    assert [accepts(round_, *each) for each in ((ON_W1, 52), (ON_W1, 56), (ON_W2, 52))] == [
+        True,
+        False,
+        False,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("lines", "name", "addresses", "code", "accepted"),
+    [
+        (OFF, "tasks.sa", [ON_W1, ON_W2], "NOERROR", [9, 13]),
+        (OFF, "tasks.sa", [ON_W2], "NOERROR", [13, 30]),
+        (CUT, "tasks.sa", [], "NXDOMAIN", []),
+        (CUT, "tasks.sa", [ON_W2, "10.0.0.3"], "NOERROR", []),
+        ("kill w1 worker", "tasks.sa", [ON_W2], "NOERROR", [13, 30]),
+        ("kill w1 worker", "sa.1", [], "NXDOMAIN", []),
+        ("service update sa --force", "sa", [], "NXDOMAIN", []),
+        (CUT, "sc", [], "NXDOMAIN", [9, 13, 30]),
+        (CUT, "sc", [], "NOERROR", []),
+        (CUT, "sc", [], "SERVFAIL", []),
+    ],
+)
+def test_names_lose_the_dead_and_keep_the_rest(lines, name, addresses, code, accepted):
+    round_, reply = round_of(lines), Reply(addresses)
+    reply.code = code
+    lookup = next(e for e in all_lookups(round_.models[0], PLACEMENT) if (e.source, e.name) == (CLIENT, name))
+    assert [e for e in (9, 13, 30) if not Judge(round_).rule(Result(lookup, e, e, reply)).mistake] == accepted
+
+
+@pytest.mark.parametrize(
+    ("lines", "excused"),
+    [
+        ("service update sa --constraint-add=node.hostname!=w1", True),
+        ("service update sa --constraint-add=node.hostname!=w2", False),
+        (f"service update sa --publish-add={PORT.format(8081, 'ingress')}", False),
+        (f"service update sa --publish-add={PORT.format(8081, 'host')}", True),
+        ("wait 5; service update sa --force", False),
+    ],
+)
+def test_a_change_replaces_only_what_the_manual_says_and_nothing_beforehand(lines, excused):
+    assert (not round_of(lines, ENDED).lost_without_cause()) == excused
+
+
+@pytest.mark.parametrize(
+    ("lines", "excused"), [("task crash sa 0", [1]), ("service update sa --replicas=1", []), (CUT, [])]
+)
+def test_one_crash_excuses_one_failed_task(lines, excused):
+    assert [each for each in (1, 2) if not round_of(lines).unexcused_failures([ENDED] * each)] == excused
+
+
+@pytest.mark.parametrize("fault", ["kill m2 manager", "power-off m2", "partition m2 m1,m3,w1,w2,w3 both"])
+def test_only_the_silenced_manager_may_be_marked_down(fault):
+    round_ = round_of(f"{fault}; kill w1 worker; start w1 worker")
+    assert [*filter(round_.may_silence_manager, ("m1", "m2", "m3")), *round_.at_risk] == ["m2"]
+
+
+def test_a_second_dip_only_doubles_the_wait_for_the_mtu():
+    dips = "narrow w2 1300; heal; " * 2
+    assert [mtu_range(round_of(f"{dips}wait {e}").steps, Network(), "w1")[0] for e in (99, 300)] == [
+        1250,
+        1450,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("read_at", "is_green", "reply", "found"),
+    [(40, True, None, 1), (40, False, None, 0), (20, True, None, 0), (40, True, "a1 80 10.0.0.3", 0)],
+)
+def test_status_must_show_a_loss_that_lasts(read_at, is_green, reply, found):
+    rulings = [connect(round_of(CUT), ON_W1, at, reply) for at in (15, 45)]
+    assert len(list(unreported_losses(rulings, [Reading(read_at, read_at + 1, is_green)], 1))) == found
+
+
+def test_the_share_counts_answered_probes_inside_an_excuse_too():
+    rulings = [connect(round_of(CUT), ON_W1, at, "a1 80 10.0.0.3")[1] for at in (1, 2, 3, 20)]
+    assert shares.summary(Counter(map(shares.count_name, rulings))).endswith(" 25.0%  partition")
+
+
+@pytest.mark.parametrize(("ticks_s", "in_flight"), [([0.1] * 60, 0), ([6], 1), ([6, *[0.1] * 60], 0)])
+def test_a_stall_of_the_prober_is_no_timeout(monkeypatch, ticks_s, in_flight):
+    now = 0
+    monkeypatch.setattr(prober, "time", type("Clock", (), {"monotonic": lambda: now}))
+    sender, (near, far) = prober.Prober(), socket.socketpair()
+    with near, far:
+        sender.launch(prober.Probe(connect(round_of(CUT), ON_W1, 0)[0].target, 5, near))
+        for each in ticks_s:
+            now += each
+            sender.collect(0)
+        assert sender.in_flight == in_flight
