@@ -430,7 +430,8 @@ def test_kernel_without_timeout_policies_gets_the_sysctl_instead(hosts, monkeypa
     one, two, outside = hosts
     with monkeypatch.context() as patch:
         patch.setattr(quotas, "_UDP_TIMEOUT", "ct timeout unsupported")
-        one.run(one.datapath.prepare())
+        if end == "upgrade":  # only a worker that starts outside a swarm prepares
+            one.run(one.datapath.prepare())
         one.apply(publishing(one, two, HostPort("tcp", 8080, 80)))
         one.here(lambda: HALF_CLOSED.write_text("60"))
         assert "close_wait restored" in one.run(one.datapath.reconcile()).repairs[""]
@@ -438,7 +439,9 @@ def test_kernel_without_timeout_policies_gets_the_sysctl_instead(hosts, monkeypa
             assert half_closed_s(one, server, outside.here, one.address) > 86400
     if end == "upgrade":
         one.restart()
-    one.run(one.datapath.prepare() if end == "upgrade" else one.datapath.remove_all())
+        one.apply(publishing(one, two, HostPort("tcp", 8080, 80)))
+    else:
+        one.run(one.datapath.remove_all())
     assert one.here(HALF_CLOSED.read_text) == "60\n"
 
 

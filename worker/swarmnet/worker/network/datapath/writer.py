@@ -226,7 +226,9 @@ class Writer:
 
     def _restore_settings(self, repairs: Repairs, host: HostSetup) -> bool:
         """Restore the settings that differ, and report whether any did. A failure disconnects nothing."""
-        if self._extends_timeout and host.has_own_timeouts:
+        # A worker that starts as a member, after a boot or an upgrade, has not prepared.
+        has_egress = self._desired is not None and bool(host.egress_subnets)
+        if host.has_own_timeouts or (has_egress and not self._extends_timeout):
             self.prepare(host)
         changed = False
         for owner, read in self._settings(host) if self._is_open else ():
