@@ -12,95 +12,24 @@ Prints one JSON object per line:
 from __future__ import annotations
 
 import asyncio
-import json
-import logging
 import random
 import sys
 import tempfile
 import time
-from functools import cache
 from pathlib import Path
 
 import grpc
 import grpc.aio
-import structlog
+from bench.simulated_worker import Worker, print_json, run_workers
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
-from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.aio.grpc_loop import GrpcLoop
-from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.worker.session.addresses import KnownManagers
-from swarmnet.worker.session.stream import Session
 
 CONCURRENCY = 20
-
-
-class Worker:
-    """A simulated worker that immediately reports every assigned task and key as installed."""
-
-    def __init__(self, number: int, identity: Identity, managers: KnownManagers, fleet: Fleet) -> None:
-        self.number = number
-        self.keys = 0
-        self.gossip = 0
-        self._fleet = fleet
-        self.session = Session(
-            managers,
-            lambda address: node_channel(identity, address),
-            self._hello,
-            self._assigned,
-            random.Random(number),
-            answer=self._answer,
-        )
-
-    def _hello(self) -> dispatcher.Hello:
-        address = f"10.{200 + (self.number >> 16)}.{self.number >> 8 & 255}.{self.number & 255}"
-        return dispatcher.Hello(
-            hostname=f"w{self.number}",
-            gossip_address=f"{address}:7946",
-            data_path_address=address,
-            capabilities=types.NodeCapabilities(
-                esp=True, images=["host"], kernel="6.1", executors=["process"]
-            ),
-            pair_key=pair_key(self.number).public,
-            signing_key=pair_key(self.number).signing_key,
-        )
-
-    async def _answer(self, question: dispatcher.Question) -> dispatcher.Answer:
-        return dispatcher.Answer(id=question.id, error="this worker has no kernel")
-
-    def _assigned(self, assignment: dispatcher.Assignment) -> None:
-        statuses = {each.task.meta.id: status(each.task) for each in assignment.tasks}
-        report = dispatcher.KeyReport(scopes=[installed(keys) for keys in assignment.keys])
-        self.session.report(statuses, report)
-        self.keys = len(assignment.keys)
-        for keys in assignment.keys:
-            if keys.scope == "gossip":
-                self.gossip = max(epoch.number for epoch in keys.epochs)
-        self._fleet.on_assignment()
-
-
-@cache
-def pair_key(number: int) -> PairKey:
-    """Return the key pair of worker `number`. The managers refuse a worker without one."""
-    return PairKey(SecretBytes(random.Random(number).randbytes(PAIR_KEY_BYTES)))
-
-
-def status(task: types.Task) -> dispatcher.TaskStatus:
-    wanted = task.desired_state == types.TASK_STATE_RUNNING
-    state = types.TASK_STATE_RUNNING if wanted else types.TASK_STATE_SHUTDOWN
-    return dispatcher.TaskStatus(task_id=task.meta.id, state=state)
-
-
-def installed(keys: dispatcher.ScopeKeys) -> dispatcher.ScopeReport:
-    sending = next(each.number for each in keys.epochs if each.role == types.EPOCH_ROLE_CURRENT)
-    return dispatcher.ScopeReport(
-        scope=keys.scope, installed=[each.number for each in keys.epochs], sending=sending
-    )
 
 
 class Fleet:
@@ -111,7 +40,7 @@ class Fleet:
         self._gossip = 0
         self._changed = asyncio.Event()
 
-    def on_assignment(self) -> None:
+    def on_change(self) -> None:
         self._changed.set()
         if (oldest := min(each.gossip for each in self.workers)) > self._gossip:
             self._gossip = oldest
@@ -126,10 +55,6 @@ class Fleet:
             if (keys := sum(each.keys for each in self.workers)) != printed:
                 printed = keys
                 print_json({"keys": keys})
-
-
-def print_json(document: dict[str, float]) -> None:
-    print(json.dumps(document), flush=True)
 
 
 async def join(bootstrap: str, root_pem: bytes, token: str, number: int) -> Identity:
@@ -170,7 +95,7 @@ async def run(bootstrap: str, address: str, token: str, root_pem: bytes, count: 
         async def add_worker(number: int) -> None:
             async with gate:
                 identity = await join(bootstrap, root_pem, token, number)
-            fleet.workers.append(Worker(number, identity, managers, fleet))
+            fleet.workers.append(Worker(number, 1, identity, managers, fleet.on_change))
 
         await asyncio.gather(*(add_worker(number) for number in range(1, count + 1)))
         sessions = []
@@ -187,11 +112,7 @@ async def run(bootstrap: str, address: str, token: str, root_pem: bytes, count: 
 
 def main() -> None:
     bootstrap, address, token, root, count = sys.argv[1:]
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL)
-    )  # stdout carries the JSON lines
-    with asyncio.Runner(loop_factory=GrpcLoop) as runner:
-        runner.run(run(bootstrap, address, Path(token).read_text(), Path(root).read_bytes(), int(count)))
+    run_workers(run(bootstrap, address, Path(token).read_text(), Path(root).read_bytes(), int(count)))
 
 
 if __name__ == "__main__":

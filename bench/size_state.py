@@ -16,14 +16,12 @@ from ipaddress import ip_address, ip_network
 from itertools import cycle, islice
 from typing import Final
 
-from bench.keys_workers import pair_key
+from bench.simulated_worker import hello
 
-from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.backup_pb2 import BackupHeader
 from swarmnet.core import backup
-from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.ids import make_id, make_task_id
 from swarmnet.core.network.endpoints import Endpoint, mac_of, sign_all
 from swarmnet.core.network.networks import set_index
@@ -39,8 +37,6 @@ from swarmnet.manager.network.keymanager import create_scope
 STARTUP_HEARTBEAT_S: Final = 60.0
 """The heartbeat period until all workers have connected, which takes more than three default periods."""
 _BATCH_SIZE: Final = 200
-_MEMORY_BYTES: Final = 64 << 30
-_CPUS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,28 +153,6 @@ def _worker(number: int, shape: Shape) -> types.Node:
         capabilities=greeting.capabilities,
         pair_key=greeting.pair_key,
         signing_key=greeting.signing_key,
-    )
-
-
-def hello(number: int, images: int) -> dispatcher.Hello:
-    """Return the Hello of worker `number`, with image names as long as a private registry's."""
-    address = f"172.{16 + (number >> 16)}.{number >> 8 & 255}.{number & 255}"
-    others = (f"registry.example.com/team/service-{n:03}:1.{n}.0" for n in range(1, images))
-    return dispatcher.Hello(
-        hostname=f"w{number}",
-        gossip_address=f"{address}:7946",
-        data_path_address=address,
-        capabilities=types.NodeCapabilities(
-            esp=True,
-            images=["host", *others],
-            kernel="6.1.0",
-            executors=["process"],
-            nano_cpus=_CPUS * 10**9,
-            memory_bytes=_MEMORY_BYTES,
-            cluster_version=CURRENT,
-        ),
-        pair_key=pair_key(number).public,
-        signing_key=pair_key(number).signing_key,
     )
 
 

@@ -23,10 +23,11 @@ from tests.hitless.associations import Monitor, leftovers
 from tests.hitless.measure import Interval, Streams
 from tests.hitless.nemesis import Nemesis
 from tests.hitless.rotations import Rotations, all_stable
-from tests.hitless.sniffer import Sniffer
 from tests.hitless.swarm import ExperimentError, Swarm, eventually
 from tests.hitless.workload import NETWORKS, Workload
+from tests.underlay import Sniffer
 
+from swarmnet.cli.lab.demo.wire import Counts
 from swarmnet.core.limits import MAX_LIVE_EPOCHS
 from swarmnet.lab import Host, Lab
 
@@ -81,6 +82,7 @@ class Experiment:
         self._started = time.monotonic()
         self._rotating: list[Interval] = []
         self._controls: list[Interval] = []
+        self._captured = Counts()
         self._fallback_probes = 0
         self.ok = True
 
@@ -98,16 +100,19 @@ class Experiment:
 
     def run(self, count: int, faulty: int) -> None:
         """Run all phases. Raise ExperimentError if the experiment cannot continue."""
-        with Monitor(self._lab, self._lab.of_kind("worker")) as monitor, Sniffer() as sniffer:
+        with (
+            Monitor(self._lab, self._lab.of_kind("worker")) as monitor,
+            Sniffer(self._captured.add, esp=False) as sniffer,
+        ):
             self._set_up()
             plan = self._workload.plan()
             self.figure("streams", "directions", [len(plan.streams)])
             streams = Streams(self._lab, self._folder, plan)
             try:
                 streams.start(self._scale.first_rate_per_s, _TIMEOUT_S)
-                self._check_sniffer(sniffer)
+                self._check_sniffer()
                 self._calibrate(streams)
-                self._rotate_all(streams, sniffer, count, faulty)
+                self._rotate_all(streams, count, faulty)
                 self._check_final_state(monitor, sniffer)
                 self._send_first(streams)
             finally:
@@ -121,12 +126,12 @@ class Experiment:
         self.figure("grace of a retired epoch", "s", [GRACE_S])
         self.figure("heartbeat period", "s", [self._scale.heartbeat_s])
 
-    def _check_sniffer(self, sniffer: Sniffer) -> None:
+    def _check_sniffer(self) -> None:
         """Check that the sniffer detects injected plaintext, then reset its count."""
-        seen = self._workload.inject_plaintext(sniffer, INJECTED)
+        seen = self._workload.inject_plaintext(self._captured, INJECTED)
         case = f"plaintext packets overlooked of {INJECTED} that were sent"
         self.figure(case, "packets", [abs(INJECTED - seen)], 0)
-        sniffer.counts.plaintext = 0
+        self._captured.plaintext = 0
 
     # Calibration
 
@@ -157,12 +162,12 @@ class Experiment:
 
     # Rotations
 
-    def _rotate_all(self, streams: Streams, sniffer: Sniffer, count: int, faulty: int) -> None:
+    def _rotate_all(self, streams: Streams, count: int, faulty: int) -> None:
         rotations = Rotations(self._swarm, self._workload.scope_ids(), streams.note)
         first = min(BLOCK, count - faulty)
-        self._rotate(streams, sniffer, rotations, first)
+        self._rotate(streams, rotations, first)
         self._rotate_under_faults(streams, rotations, faulty)
-        self._rotate(streams, sniffer, rotations, count - rotations.done)
+        self._rotate(streams, rotations, count - rotations.done)
         self._report_intervals("in rotations", self._rotating)
         self._report_intervals("beside them, without rotation", self._controls)
         self.figure("rotations of networks", "rotations", [rotations.done], Target(count, at_least=True))
@@ -171,15 +176,15 @@ class Experiment:
         most = [rotations.max_epochs]
         self.figure("live epochs of a scope at most, in the managers' state", "epochs", most, MAX_LIVE_EPOCHS)
 
-    def _rotate(self, streams: Streams, sniffer: Sniffer, rotations: Rotations, count: int) -> None:
+    def _rotate(self, streams: Streams, rotations: Rotations, count: int) -> None:
         """Rotate in blocks, each followed by a control interval without rotation."""
         while count > 0:
-            before = sniffer.in_udp
+            before = self._captured.esp_in_udp
             with streams.interval("rotating") as interval:
                 interval.rotations = rotations.run(min(BLOCK, count), self._log_progress)
             count -= interval.rotations
             self._rotating.append(interval)
-            probes = sniffer.in_udp - before
+            probes = self._captured.esp_in_udp - before
             self._fallback_probes += probes
             self.print_log(f"{interval.summary()}; {probes} fallback probes; {rotations.done} in total")
             with streams.interval("no rotation") as control:
@@ -223,10 +228,10 @@ class Experiment:
     def _report_intervals(self, where: str, intervals: list[Interval]) -> None:
         self.figure(f"datagrams sent {where}", "datagrams", [sum(each.sent for each in intervals)])
         self.figure(f"datagrams a second {where}", "datagrams/s", [each.rate_per_s for each in intervals])
-        zero_target = Target(0, of="max") if "in rotations" in where else None
         for name in ("lost", "duplicated", "reordered", "strayed"):
             count = sum(getattr(each, name) for each in intervals)
-            self.figure(f"datagrams {name} {where}", "datagrams", [count], zero_target)
+            self.figure(f"datagrams {name} {where}", "datagrams", [count], 0)
+        zero_target = Target(0, of="max") if "in rotations" in where else None
         refused = sum(each.refused for each in intervals)
         # The peers of a killed or stalled worker probe through fallback SAs that it lacks. A datagram without
         # an SA still counts as lost.
@@ -254,9 +259,9 @@ class Experiment:
             ("announcements missed", "times", monitor.missed, 0),
             (f"{most} on one host", "epochs", monitor.max_host_epochs, MAX_LIVE_EPOCHS),
             (f"{most} in the whole swarm", "epochs", monitor.max_swarm_epochs, MAX_LIVE_EPOCHS),
-            ("packets other than ESP looked at", "packets", sniffer.counts.frames, None),
+            ("packets other than ESP looked at", "packets", self._captured.frames, None),
             ("packets overlooked", "packets", sniffer.dropped(), 0),
-            ("plaintext packets on the underlay", "packets", sniffer.counts.plaintext, 0),
+            ("plaintext packets on the underlay", "packets", self._captured.plaintext, 0),
         ):
             self.figure(case, unit, [count], target)
 

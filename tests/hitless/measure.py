@@ -71,8 +71,9 @@ class Interval:
 class Streams:
     """The sender and receiver processes of streams.py, and their counters."""
 
-    def __init__(self, lab: Lab, folder: Path, plan: Plan) -> None:
-        self._lab = lab
+    def __init__(self, lab: Lab | None, folder: Path, plan: Plan) -> None:
+        """With a `lab`, each interval also reports its workers' XFRM counters."""
+        self._workers = lab.of_kind("worker") if lab else ()
         self._plan = plan
         plan.save(folder / "plan.json")
         self.ledger = Ledger(folder / "ledger")
@@ -85,7 +86,8 @@ class Streams:
                     what,
                     str(folder / "ledger"),
                     str(folder / "plan.json"),
-                ]
+                ],
+                cwd=Path(__file__).parents[2],
             )
             for what in ("receive", "send")
         }
@@ -157,7 +159,7 @@ class Streams:
 
     def _read_counters(self) -> Counter[str]:
         counts = Counter({each.name.lower(): self.ledger.get(each) for each in _COUNTED})
-        for host in self._lab.of_kind("worker"):
+        for host in self._workers:
             counts.update({f"{host.name} {name}": n for name, n in xfrm_statistics(host).items()})
         counts[_BACKLOG_DROPS] = softnet_dropped()
         return counts

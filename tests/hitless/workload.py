@@ -6,12 +6,11 @@ from collections.abc import Mapping
 from itertools import permutations
 from typing import Final
 
-from tests.hitless.sniffer import Sniffer
 from tests.hitless.streams import Plan
 from tests.hitless.swarm import Swarm, eventually
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.lab.demo.wire import Target, inject
+from swarmnet.cli.lab.demo.wire import Counts, Target, inject
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.network.keys import rotation
 
@@ -74,7 +73,7 @@ class Workload:
             name for name in NETWORKS if _ids(self._swarm.running(f"on-{name}")) != _ids(self._tasks[name])
         ]
 
-    def inject_plaintext(self, sniffer: Sniffer, count: int) -> int:
+    def inject_plaintext(self, captured: Counts, count: int) -> int:
         """Send `count` marked plaintext VXLAN packets from the attacker host. Return the number captured."""
         network, tasks = self._networks[NETWORKS[0]], self._tasks[NETWORKS[0]]
         (victim, task), (_, neighbour) = sorted(tasks.items())[:2]
@@ -87,14 +86,14 @@ class Workload:
             neighbour_address=address(neighbour),
             neighbour_mac=neighbour.attachments[0].mac,
         )
-        before = sniffer.counts.plaintext
+        before = captured.plaintext
         inject(self._lab.network_namespace(self._lab.host(ATTACKER)), target, count)
         eventually(
-            lambda: sniffer.counts.plaintext - before >= count,
+            lambda: captured.plaintext - before >= count,
             "the sniffer sees plaintext",
             _CAPTURE_TIMEOUT_S,
         )
-        return sniffer.counts.plaintext - before
+        return captured.plaintext - before
 
 
 def address(task: types.Task) -> str:

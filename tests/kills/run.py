@@ -19,16 +19,17 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, suppress
+from itertools import permutations
 from pathlib import Path
 from typing import IO, Any, Final
 
 import structlog
 from bench.report import Target, line
-from tests.kernel.hosts import TASK_PORT, Host, Lab
+from tests.hitless.measure import Streams
+from tests.hitless.streams import Plan
+from tests.kernel.hosts import Host, Lab
 from tests.kills.steps import Step, generate_steps, ip, task_id
-from tests.waiting import eventually
 
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.layout import layout
@@ -38,53 +39,12 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay.namespaces import in_temporary_namespace
 
 _ROOT: Final = Path(__file__).parents[2]
-_PERIOD_S: Final = 0.01
-_MAX_TRANSIT_S: Final = 1.0
+_RATE_PER_S: Final = 200.0
 _TIMEOUT_S: Final = 60.0
-_CONTROL: Final = 20
+_CONTROL: Final = 40
 """The number of datagrams sent in the control experiment."""
 _INITIAL_DURATION_S: Final = 0.5
 """The initial estimate of a change's duration. Kills fall within twice the last measured duration."""
-
-
-class Flow:
-    """A stream of numbered datagrams from one task to another, with a record of those received."""
-
-    def __init__(self, sender: socket.socket, receiver: socket.socket, to: str) -> None:
-        self.sent = 0
-        self.received: set[int] = set()
-        self._sender, self._receiver, self._to = sender, receiver, to
-        self._stopped, self._quiet = threading.Event(), threading.Event()
-        self._threads = [threading.Thread(target=each, daemon=True) for each in (self._send, self._receive)]
-
-    def start(self) -> None:
-        for thread in self._threads:
-            thread.start()
-
-    def stop(self) -> None:
-        self._stopped.set()
-        self._threads[0].join()
-        self._quiet.wait(_TIMEOUT_S)
-        self._threads[1].join(_TIMEOUT_S)
-
-    def _send(self) -> None:
-        while not self._stopped.wait(_PERIOD_S):
-            self._sender.sendto(str(self.sent).encode(), (self._to, TASK_PORT))
-            self.sent += 1
-
-    def _receive(self) -> None:
-        self._receiver.settimeout(_MAX_TRANSIT_S)
-        while True:
-            try:
-                self.received.add(int(self._receiver.recv(100)))
-            except TimeoutError:
-                if self._stopped.is_set():
-                    self._quiet.set()
-                    return
-
-    @property
-    def lost(self) -> int:
-        return self.sent - len(self.received)
 
 
 class Victim:
@@ -152,18 +112,13 @@ def _pipe(end: IO[bytes] | None) -> IO[bytes]:
     return end
 
 
-@contextmanager
-def run_flows(one: Host, two: Host) -> Iterator[list[Flow]]:
-    """Run a flow in each direction between the first tasks of the two hosts."""
-    with one.task_socket(task_id("w1", 1)) as a, two.task_socket(task_id("w2", 1)) as b:
-        flows = [Flow(a, b, ip("w2", 1)), Flow(b, a, ip("w1", 1))]
-        for flow in flows:
-            flow.start()
-        try:
-            yield flows
-        finally:
-            for flow in flows:
-                flow.stop()
+def _plan(*hosts: Host) -> Plan:
+    """Return a stream in each direction between the first tasks of the hosts."""
+    tasks = {
+        each.name: (str(each.datapath.sandbox_namespace(task_id(each.name, 1))), ip(each.name, 1))
+        for each in hosts
+    }
+    return Plan(tasks, list(permutations(tasks, 2)))
 
 
 def _default_links() -> list[str]:
@@ -185,16 +140,14 @@ def leftovers(host: Host, wanted: Desired) -> list[str]:
     return [str(each) for each in (*sas, *policies, *links, *(names ^ {*plan.networks, *plan.sandboxes}))]
 
 
-def lost_without_policies(one: Host, two: Host, step: Step) -> int:
+def lost_without_policies(streams: Streams, one: Host, step: Step) -> int:
     """Return the datagrams lost while the IPsec policies are deleted, to show that loss is detected."""
-    with run_flows(one, two) as flows, closing(one.xfrm()) as netlink:
+    with streams.interval("control") as control, closing(one.xfrm()) as netlink:
         netlink.execute(*(xfrm.delete_policy(each) for each in xfrm.list_policies(netlink)))
-        eventually(
-            lambda: flows[0].sent > _CONTROL, "the control datagrams are sent", _TIMEOUT_S, every_s=_PERIOD_S
-        )
+        streams.wait_for(_CONTROL)
         one.apply(step.desired("w1"))
         one.run(one.datapath.reconcile())
-    return sum(each.lost for each in flows)
+    return control.lost
 
 
 def kills(directory: Path, number: int, seed: int) -> list[str]:
@@ -210,7 +163,10 @@ def kills(directory: Path, number: int, seed: int) -> list[str]:
         two.apply(step.desired("w2"))
         assert victim.attempt(step, kill=False)
         left: list[str] = []
-        with run_flows(one, two) as flows:
+        streams = Streams(None, directory, _plan(one, two))
+        stack.callback(streams.stop)
+        streams.start(_RATE_PER_S, _TIMEOUT_S)
+        with streams.interval("kills") as interval:
             for _ in range(number):
                 if victim.attempt(step, kill=True):
                     left += leftovers(one, step.desired("w1"))
@@ -219,7 +175,8 @@ def kills(directory: Path, number: int, seed: int) -> list[str]:
             assert victim.attempt(step, kill=False)
         one.start()
         nothing = Desired("w1", 1, one.address)
-        control_lost = lost_without_policies(one, two, step)
+        control_lost = lost_without_policies(streams, one, step)
+        streams.stop()  # their sockets hold the tasks' namespaces
         control_leftovers = len(leftovers(one, nothing))
         one.apply(nothing)
         left += leftovers(one, nothing)
@@ -227,8 +184,8 @@ def kills(directory: Path, number: int, seed: int) -> list[str]:
     figures = {
         "kills": (number, None),
         "kills in the middle of a change": (victim.interrupted, Target(max(1, number // 10), at_least=True)),
-        "datagrams sent": (sum(each.sent for each in flows), None),
-        "datagrams lost": (sum(each.lost for each in flows), 0),
+        "datagrams sent": (interval.sent, None),
+        "datagrams lost": (interval.lost, 0),
         "leftovers": (len(left), 0),
         "control: datagrams lost without policies": (control_lost, Target(1, at_least=True)),
         "control: leftovers where nothing is taken away": (control_leftovers, Target(1, at_least=True)),
