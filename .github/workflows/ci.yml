@@ -48,9 +48,9 @@ jobs:
           - targets: test-runtimes test-docker-tools
           - targets: package try-package try-fresh try-lowest try-pythons
           - targets: sim sim-leases sim-rotation sim-raft
-          - targets: attack kills drills fuzz
-          - targets: chaos-raft soak
-          - targets: hitless
+          - {targets: attack kills drills fuzz, new-seed: true}
+          - {targets: chaos-raft soak, new-seed: true}
+          - {targets: hitless, new-seed: true}
           - {targets: demo test, run-as: container, without: user-mode-linux}
           - {targets: attack upgrade, from: 0.5.0, kernel: qemu}
           - {targets: upgrade, from: 0.1.0}
@@ -62,6 +62,7 @@ jobs:
     with:
       targets: ${{ matrix.targets }}
       from: ${{ matrix.from || '' }}
+      seed: ${{ matrix.new-seed && github.run_number || '' }} # a re-run keeps it
       minutes: ${{ matrix.minutes || '' }}
       run-as: ${{ matrix.run-as || 'root' }}
       kernel: ${{ matrix.kernel || 'auto' }}

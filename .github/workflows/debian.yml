@@ -8,6 +8,7 @@ on:
       release: {type: string, default: bookworm}
       run-as: {type: string, default: root}
       from: {type: string, default: ""}
+      seed: {type: string, default: ""}
       minutes: {type: string, default: ""}
       kernel: {type: string, default: auto}
       without: {type: string, default: ""}
@@ -25,6 +26,7 @@ jobs:
       RELEASE: ${{ inputs.release }}
       RUN_AS: ${{ inputs.run-as }}
       FROM: ${{ inputs.from }}
+      SEED: ${{ inputs.seed }}
       MINUTES: ${{ inputs.minutes }}
       KERNEL: ${{ inputs.kernel }}
       WITHOUT: ${{ inputs.without }}
@@ -35,4 +37,6 @@ jobs:
       - if: inputs.micromamba
         uses: mamba-org/setup-micromamba@v2
       - run: sudo packaging/install-missing debian-archive-keyring
-      - run: sudo --preserve-env=TARGETS,RELEASE,RUN_AS,FROM,MINUTES env "PATH=$PATH" make fresh "KERNEL=$KERNEL" "WITHOUT=$WITHOUT"
+      - if: inputs.seed
+        run: echo "::notice::Repeat this run with make $TARGETS SEED=$SEED"
+      - run: sudo --preserve-env=TARGETS,RELEASE,RUN_AS,FROM,SEED,MINUTES env "PATH=$PATH" make fresh "KERNEL=$KERNEL" "WITHOUT=$WITHOUT"
