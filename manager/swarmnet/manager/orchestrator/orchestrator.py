@@ -76,6 +76,8 @@ class Orchestrator:
             taken.append(id_)
             if _depends_on_nodes(transaction.peek(types.Service, id_)):
                 self._node_dependent.add(id_)
+            else:
+                self._node_dependent.discard(id_)
             tasks += 1 + len(transaction.get_index(Placement).tasks_of(id_))
             if tasks >= _MAX_EXAMINED:
                 break

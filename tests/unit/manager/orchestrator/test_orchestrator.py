@@ -360,3 +360,12 @@ def test_many_changes_are_processed_in_batches(monkeypatch: pytest.MonkeyPatch) 
     while plan(Transaction(state), local.NOW) == AGAIN:
         passes.append(len(recorder.take()))
     assert (passes, len(recorder.take())) == ([10, 10, 10], 5)
+
+
+def test_removed_global_service_is_forgotten() -> None:
+    state, loop = new_state(), Orchestrator()
+    local.fill(state, local.service("web", mode=types.SERVICE_MODE_GLOBAL))
+    local.settle(state, loop.plan)
+    local.remove(state, types.Service, "svc-web")
+    local.settle(state, loop.plan)
+    assert "svc-web" not in repr(vars(loop))
