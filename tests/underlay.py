@@ -35,7 +35,6 @@ class Sniffer:
     def __init__(self, inspect: Callable[[bytes], None], *, esp: bool) -> None:
         self._inspect = inspect
         self._socket = _open(esp=esp)
-        self._dropped = 0
         self._done = threading.Event()
         self._thread = threading.Thread(target=self._read, daemon=True)
         self._thread.start()
@@ -48,11 +47,10 @@ class Sniffer:
         self._thread.join()
         self._socket.close()
 
-    def dropped(self) -> int:
-        """Return the number of packets that the capture socket has dropped so far."""
+    def take_drops(self) -> int:
+        """Return the number of packets that the capture socket has dropped since the last call."""
         statistics = self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)
-        self._dropped += struct.unpack("=II", statistics)[1]  # reading resets the kernel's counter
-        return self._dropped
+        return int(struct.unpack("=II", statistics)[1])
 
     def _read(self) -> None:
         while not self._done.is_set():

@@ -260,7 +260,7 @@ class Experiment:
             (f"{most} on one host", "epochs", monitor.max_host_epochs, MAX_LIVE_EPOCHS),
             (f"{most} in the whole swarm", "epochs", monitor.max_swarm_epochs, MAX_LIVE_EPOCHS),
             ("packets other than ESP looked at", "packets", self._captured.frames, None),
-            ("packets overlooked", "packets", sniffer.dropped(), 0),
+            ("packets overlooked", "packets", sniffer.take_drops(), 0),
             ("plaintext packets on the underlay", "packets", self._captured.plaintext, 0),
         ):
             self.figure(case, unit, [count], target)

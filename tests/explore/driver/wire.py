@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import socket
 import struct
-import threading
 from typing import Final
 
 from tests.explore.driver.prober import SECRET
 from tests.explore.model.state import PORT_KEYS
+from tests.underlay import Sniffer
 
-_ETH_P_ALL: Final = 3
-_SO_RCVBUFFORCE: Final = 33
-_PACKET_STATISTICS: Final = 263, 6
 _ESP: Final = 50
 _ESP_IN_UDP_PORT: Final = 4500
 _ENCRYPTED_VXLAN_PORTS: Final = range(20000, 24096)
@@ -26,7 +23,7 @@ class Wire:
     def __init__(self) -> None:
         self.problems: list[str] = []
         self.lane_packets = 0
-        self._sock: socket.socket | None = None
+        self._sniffer: Sniffer | None = None
         self._ciphertexts: dict[bytes, bytes] = {}
         """The start of the ciphertext for each sender, receiver, SPI and IV."""
 
@@ -36,19 +33,11 @@ class Wire:
 
     def capture(self) -> None:
         """Inspect, from now on, each frame that enters the lab's bridge."""
-        self._sock = sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
-        sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 64 << 20)
-        threading.Thread(target=self._read, args=[sock], daemon=True).start()
+        self._sniffer = Sniffer(lambda frame: self.inspect(frame[14:]), esp=True)
 
     def take_drops(self) -> int:
         """Return how many frames the capture has missed since the last call."""
-        return struct.unpack("II", self._sock.getsockopt(*_PACKET_STATISTICS, 8))[1] if self._sock else 0
-
-    def _read(self, sock: socket.socket) -> None:
-        while True:
-            frame, (_, protocol, direction, *_) = sock.recvfrom(2048)
-            if direction != socket.PACKET_OUTGOING and protocol == 0x0800:
-                self.inspect(frame[14:])
+        return self._sniffer.take_drops() if self._sniffer else 0
 
     def inspect(self, packet: bytes) -> None:
         """Inspect an IPv4 packet."""
