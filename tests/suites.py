@@ -20,7 +20,7 @@ _UNITS: Final = (
     Part("manager", "unit/manager -unit/manager/raft", labs=0),
     Part("raft", "unit/manager/raft", labs=0),
     Part("cli", "unit/cli", labs=0),
-    Part("units", "explore unit -unit/cli -unit/core -unit/manager", labs=0),
+    Part("units", "explore timing unit -unit/cli -unit/core -unit/manager", labs=0),
     Part("core", "unit/core scenarios sim", labs=0, niceness=5),  # it never waits, so it fills the gaps
 )
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"

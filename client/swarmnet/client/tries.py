@@ -23,7 +23,7 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unavailable,
 )
-from swarmnet.core.limits import APPLIED_WAIT_S, MAX_APPLIED_WAIT_S
+from swarmnet.core.limits import APPLIED_WAIT_S, MAX_APPLIED_WAIT_S, POLICY_WAIT_S
 
 TIMEOUT_S: Final = 10.0
 NOT_APPLIED: Final = (NotSent, NoLeader, NotLeader)
@@ -45,6 +45,8 @@ def bounded(timeout_s: float) -> float:
 
 def requested_wait_s(request: Message) -> float:
     """Return the time for which the request asks the manager to wait. It extends the default timeout."""
+    if isinstance(request, control.ConfirmPolicyRequest):
+        return POLICY_WAIT_S
     if not isinstance(request, control.ConfirmAppliedRequest):
         return 0.0
     wait_s = request.timeout.ToNanoseconds() / 1e9 if request.HasField("timeout") else APPLIED_WAIT_S

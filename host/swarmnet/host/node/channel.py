@@ -22,7 +22,7 @@ CHANNEL_OPTIONS: Final = (
     DIRECT,
     ("grpc.keepalive_time_ms", 5_000),
     ("grpc.keepalive_timeout_ms", 3_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),  # gRPC applies this one to keepalive pings
     ("grpc.http2.max_pings_without_data", 0),  # no limit: a stream may be idle for a long time
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.initial_reconnect_backoff_ms", 50),

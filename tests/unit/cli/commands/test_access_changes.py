@@ -25,7 +25,7 @@ W2_IS_LATE = "Warning: node w2 may still apply an earlier policy: "
 @pytest.fixture(autouse=True)
 def ready_workers_asked_once(monkeypatch, swarm):
     local.edit(swarm.state, types.Node, "node-w2", lambda n: setattr(n, "state", types.NODE_STATE_READY))
-    monkeypatch.setattr(confirmation, "RETRY_FOR_S", 0.0)
+    monkeypatch.setattr(confirmation, "POLICY_WAIT_S", 0.0)
 
 
 @pytest.mark.parametrize(

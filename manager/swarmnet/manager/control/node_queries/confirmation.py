@@ -13,7 +13,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.limits import APPLIED_WAIT_S, MAX_APPLIED_WAIT_S, NODE_QUERY_TIMEOUT_S
+from swarmnet.core.limits import APPLIED_WAIT_S, MAX_APPLIED_WAIT_S, NODE_QUERY_TIMEOUT_S, POLICY_WAIT_S
 from swarmnet.core.network import policy
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
@@ -25,8 +25,6 @@ from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.progress import AppliedProgress, KernelProgress
 from swarmnet.manager.loops.slices import in_slices
 
-RETRY_FOR_S: Final = 5.0
-"""The time in which ConfirmPolicy asks a node again: it may be reconnecting, or retrying a failed step."""
 _POLICY_ANSWER_S: Final = NODE_QUERY_TIMEOUT_S + 1.5
 _LAST_ANSWER_S: Final = 1.0
 """Both limit the wait for the answers to the last questions."""
@@ -72,7 +70,7 @@ class ConfirmationHandlers(HandlerGroup):
         state = self._store.state
         scope = _policy_scope(state, request)
         progress = KernelProgress(state, scope, _nodes_concerned(state, scope))
-        await self._ask_until_confirmed(progress, RETRY_FOR_S, RETRY_FOR_S + _POLICY_ANSWER_S)
+        await self._ask_until_confirmed(progress, POLICY_WAIT_S, POLICY_WAIT_S + _POLICY_ANSWER_S)
         return control.ConfirmPolicyResponse(unconfirmed=progress.unconfirmed())
 
     async def _ask_until_confirmed(self, progress: KernelProgress, ask_for_s: float, limit_s: float) -> None:
