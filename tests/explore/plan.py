@@ -13,11 +13,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Final, Self
 
+from tests.explore import workload
 from tests.explore.actions import (  # noqa: F401  they register
     absences,
     cluster,
@@ -26,6 +28,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     evictions,
     faults,
     files,
+    health,
     hosts,
     jobs,
     lookups,
@@ -34,13 +37,19 @@ from tests.explore.actions import (  # noqa: F401  they register
     paths,
     power,
     services,
+    stacks,
     updates,
 )
 from tests.explore.actions.action import ACTIONS, Action, Dice
+from tests.explore.costs import cost_s
 from tests.explore.model.state import Changes, Inapplicable, Model, Setup, require
 
 CHECK: Final = "check"
 _ATTEMPTS: Final = 30
+_NOVELTY: Final = 3
+"""The factor for the weight of an action that the plan has not used yet."""
+_HALVING_S: Final = 10
+"""The time that an action must cost a plan for its weight to halve."""
 
 
 @dataclass(frozen=True)
@@ -100,6 +109,7 @@ def after(model: Model, line: str) -> Model:
     """Return the state to which a line leads, or raise Inapplicable."""
     before, model = model, model.copy()
     if line == CHECK:
+        model.past_outages += sum(not each.daemon for each in model.changes.faults)
         model.faults, model.changes = [], Changes()
     else:
         action, words = split(line)
@@ -118,7 +128,7 @@ def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> P
         author.add_any([ACTIONS[verb]])
     for _ in range(3 * setup.engine):
         author.add_any([ACTIONS["docker connect"]])
-    author.add([CHECK])
+    author.end_round()
     while author.model.outdated:
         if author.add(ACTIONS["upgrade"].draw(author.dice, author.model)):
             author.add([CHECK] * (not author.model.outdated or author.dice.chance(0.4)))
@@ -133,6 +143,9 @@ class _Author:
     def __init__(self, dice: Dice, model: Model) -> None:
         self.dice, self.model = dice, model
         self.lines: list[str] = []
+        self._uses: Counter[str] = Counter()
+        self._witnesses: set[str] = set()
+        """The services that no command of this round may replace, so that their traffic judges its faults."""
 
     def add(self, lines: Iterable[str]) -> list[str]:
         """Append the lines and return them, unless the model refuses any."""
@@ -140,31 +153,56 @@ class _Author:
             model, drawn = self.model, list(lines)
             for line in drawn:
                 model = after(model, line)
+            require(self._witnesses.isdisjoint(model.changes.replaced))
             self.model, self.lines = model, self.lines + drawn
+            self._uses.update(split(each)[0].verb for each in drawn if each != CHECK)
             return drawn
         return []
 
     def add_any(self, actions: Sequence[Action]) -> list[str]:
         actions = [each for each in actions if self.model.setup.engine or not each.needs_engine]
-        weights = [each.weight * self.dice.uses(each.feature) for each in actions]
+        weights = list(map(self._weight, actions))
         attempts = self.dice.choices(actions, weights, k=_ATTEMPTS)
         return next(filter(None, (self.add(each.draw(self.dice, self.model)) for each in attempts)), [])
+
+    def _weight(self, action: Action) -> float:
+        uses = self._uses[action.verb]
+        worth = action.weight * self.dice.uses(action.feature) * (1 if uses else _NOVELTY)
+        return worth / (1 + (uses + 1) * cost_s(action.verb) / _HALVING_S)
 
     def add_round(self) -> None:
         """Append commands among up to two faults, which then end in any order."""
         dice = self.dice
-        kinds = [True] * dice.pick([0, 0, 1, 1, 1, 2, 2]) + [False] * dice.pick([1, 2, 3, 4, 6, 8])
+        kinds = [True] * dice.pick([0, 1, 1, 1, 2, 2]) + [False] * dice.pick([1, 2, 3, 4, 6, 8])
+        if any(kinds) and dice.chance(0.7):
+            needs = (each(self.model) for each in (workload.called, workload.published))
+            self._witnesses = {dice.pick(each) for each in needs if each}
         if dice.chance(0.4):  # otherwise the faults come first
             dice.shuffle(kinds)
         endings: dict[str, Action] = {}
+        silences = self._uses["silent"]
         for is_fault in kinds:
-            for line in self.add_any([each for each in ACTIONS.values() if each.is_fault == is_fault]):
-                action, words = split(line)
-                if ending := action.undo(*words):
-                    endings[ending] = action
-            self.add(self._pause([0, 0, 0, 0, 0.3, 1]))
+            endings |= self._add_step(is_fault=is_fault)
+            self.add(self._pause([0, 0, 0, 0, 0, 0.3, 1]))
         for number, line in enumerate(dice.sample(list(endings), len(endings))):
-            self.add([*self._pause([0, 3, 6] if number else endings[line].lasts_s), line])
+            has_lasted = number or self._uses["silent"] > silences
+            if self.add(self._pause([0, 0, 3] if has_lasted else endings[line].lasts_s)) and dice.chance(0.6):
+                self._add_step(is_fault=False)  # a change that meets a swarm which has noticed the fault
+            self.add([line])
+        self.end_round()
+
+    def _add_step(self, *, is_fault: bool) -> dict[str, Action]:
+        """Append a fault or a command, and return the lines that end its faults."""
+        lines = self.add_any([each for each in ACTIONS.values() if each.is_fault == is_fault])
+        return {ending: action for action, words in map(split, lines) if (ending := action.undo(*words))}
+
+    def end_round(self) -> None:
+        """Restore the workload before the check, whose placement decides the next round's traffic."""
+        for need, supply in workload.NEEDS.items():
+            for _ in range(5 * self.dice.chance(0.85)):
+                if not need(self.model):
+                    self.add(supply(self.dice, self.model))
+        self._witnesses = set()
         self.add([CHECK])
 
     def _pause(self, choices_s: Sequence[float]) -> Iterator[str]:

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 from tests.explore import plan as plans
-from tests.explore.actions.action import ACTIONS
 from tests.explore.driver.journal import Journal
 from tests.explore.driver.prober import SECRET
 from tests.explore.driver.wire import Wire
@@ -48,17 +47,6 @@ def test_model_and_plans_use_no_code_of_the_product():
     program = f"import sys, {modules}; print(*(each for each in sys.modules if each.startswith('swarmnet')))"
     root = Path(__file__).parents[2]
     assert subprocess.check_output([sys.executable, "-c", program], cwd=root, text=True).split() == []
-
-
-def test_seeds_use_every_action_and_their_plans_survive_as_text():
-    drawn = [plans.draw(seed, Setup(1 + 2 * (seed % 2), esp=seed % 5 == 0), 12) for seed in range(30)]
-    drawn += [plans.draw(seed, Setup(3, worker_count=5, soak=True), 40) for seed in range(5)]
-    drawn += [plans.draw(seed, Setup(engine=True), 12) for seed in range(12)]
-    drawn += [plans.draw(seed, Setup(esp=True, router=True), 12) for seed in range(6)]
-    drawn.append(plans.draw(11, Setup(previous=True), 2))
-    assert {plans.split(line)[0].verb for each in drawn for line in each.lines if line != CHECK} == {*ACTIONS}
-    assert Plan.parse(str(drawn[0]).replace("\n", "  # a remark\r\n")) == drawn[0]
-    assert plans.draw(0, Setup(esp=True), 12) == drawn[0]
 
 
 @pytest.mark.parametrize(

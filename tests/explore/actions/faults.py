@@ -14,7 +14,14 @@ if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
 
 _GOSSIP_PORT: Final = 7946
-_LINK_FAULTS: Final = (Kind.CUT, Kind.IMPAIRED, Kind.GOSSIP_IMPAIRED, Kind.NARROWED, Kind.BLOCKED)
+_LINK_FAULTS: Final = (
+    Kind.CUT,
+    Kind.IMPAIRED,
+    Kind.GOSSIP_IMPAIRED,
+    Kind.NARROWED,
+    Kind.BLOCKED,
+    Kind.ESP_BLOCKED,
+)
 _ENDINGS: Final = {Kind.STOPPED: "start", Kind.RESTARTING: "start", Kind.PAUSED: "resume"}
 _FLUSHES: Final = {
     "nftables": "nft flush ruleset",
@@ -116,7 +123,7 @@ class Resume(Start):
 
 
 class _LinkFault(_Fault):
-    lasts_s = (0, 2, 6, 13, 22, 22)  # often longer than the failure detectors wait
+    lasts_s = (0, 2, 6, 13, 22, 32)  # often longer than the failure detectors wait
 
     def undo(self, *_words: str) -> str:
         return "heal"
@@ -196,7 +203,7 @@ class Heal(_Fault):
         for each in swarm.model.faults:
             if each.kind is Kind.NARROWED:
                 swarm.shell(each.host, f"ip link set eth0 mtu {UNDERLAY_MTU}")
-            elif each.kind is Kind.BLOCKED:
+            elif each.kind in (Kind.BLOCKED, Kind.ESP_BLOCKED):
                 paths.unblock()
 
 

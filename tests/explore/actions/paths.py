@@ -52,6 +52,43 @@ class Block(_DeadPath):
         return paths.block(swarm, host, network)
 
 
+class BlockEsp(_DeadPath):
+    """`block esp HOST NETWORK` drops the host's IP protocol 50, and waits for the fallback to UDP."""
+
+    verb, weight, kind = "block esp", 12, Kind.ESP_BLOCKED
+
+    def expect(self, model: Model, host: str, network: str) -> None:
+        super().expect(model, host, network)
+        require(model.networks[network].encrypted and host != model.setup.behind_router)
+        require(not model.networks[network].lanes)  # they use UDP anyway
+
+    def perform(self, swarm: Swarm, host: str, network: str) -> dict[str, int]:
+        from tests.explore.driver import paths
+
+        return paths.block_esp(swarm, host, network)
+
+
+class UnblockEsp(Action):
+    """`unblock esp` ends that fault as `heal` does, but watches the return to ESP. No request may fail."""
+
+    verb, weight = "unblock esp", 20
+
+    def draw(self, _dice: Dice, model: Model) -> Iterator[str]:
+        require(model.past_outages < 2)  # each may double the wait
+        yield self.verb
+
+    def expect(self, model: Model) -> None:
+        require([each.kind for each in model.faults] == [Kind.ESP_BLOCKED])
+        require(len(model.changes.faults) == 1)
+        model.faults.clear()
+        require_calm(model)
+
+    def perform(self, swarm: Swarm) -> dict[str, int]:
+        from tests.explore.driver import paths
+
+        return paths.unblock_esp(swarm, swarm.model.faults[0].host)
+
+
 class Fence(_DeadPath):
     """`fence HOST NETWORK` keeps a worker from the managers' ports, and rotates the key without it."""
 

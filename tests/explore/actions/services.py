@@ -35,6 +35,15 @@ PORT_CHECK: Final = (
     "--health-start-interval=1s",
 )
 """The options for which `--check-port` stands in a plan."""
+_FREQUENT_CHECK: Final = (
+    "--health-cmd=! ls /mnt/sick-$SWARMNET_TASK_ID 2>&- && bash -c '</dev/tcp/127.0.0.1/81'",
+    "--health-interval=1s",
+    "--health-retries=3",
+    *PORT_CHECK[2:],
+)
+SICK_AFTER_S: Final = 2.0
+"""The least time that three failures of that check take."""
+_CHECKS: Final = {"--check-port": PORT_CHECK, "--check-often": _FREQUENT_CHECK}
 _SHORT_WAITS: Final = ("--restart-delay=1s", "--update-monitor=1s", "--rollback-monitor=1s")
 _RESTART_POLICIES: Final = ("max-attempts=1", "max-attempts=2", "condition=none", "condition=on-failure")
 
@@ -63,6 +72,15 @@ def _port(dice: Dice, model: Model, service: Service) -> str:
     )
 
 
+def draw_mesh_port(dice: Dice, model: Model) -> str:
+    """Return the value of `--publish` for a free port that is open to all, on all hosts."""
+    key = dice.pick(each for each in PORT_KEYS if not model.publisher(each)[0])
+    return (
+        f"published={key.number},protocol={key.protocol},target={dice.pick(TARGET_PORTS)},"
+        "mode=ingress,client-address=default,from=any,host-ip=any"
+    )
+
+
 def _sources(dice: Dice, _model: Model, service: Service) -> str:
     return rules.draw_edit(dice, "allow-from", service.allow_from, rules.draw_source(dice, service.networks))
 
@@ -74,7 +92,7 @@ def _egress(dice: Dice, model: Model, service: Service) -> str:
 
 
 def _replicas(dice: Dice, _model: Model, service: Service) -> str:
-    return "" if service.replicas is None else f"--replicas={dice.pick([0, 1, 1, 2, 2, 3])}"
+    return "" if service.replicas is None else f"--replicas={dice.pick([0, 1, 2, 2, 3, 3, 4])}"
 
 
 def _endpoint_mode(_dice: Dice, _model: Model, service: Service) -> str:
@@ -134,6 +152,8 @@ def _apply(service: Service, words: Sequence[str]) -> None:
         elif option == "replicas":
             require(service.replicas is not None)
             service.replicas = int(value)
+        elif option == "check-often":
+            service.checks_port = service.checks_often = True
         elif option in _SETTINGS:
             name, parse = _SETTINGS[option]
             setattr(service, name, parse(value))
@@ -150,6 +170,7 @@ _SETTINGS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "check-port": ("checks_port", lambda _: True),
     "restart-max-attempts": ("restart_limit", int),
     "restart-condition": ("restart_limit", lambda value: 0 if value == "none" else None),
+    "revision": ("revision", str),
     "egress-policy": ("egress_policy", str),
     "endpoint-mode": ("dnsrr", lambda value: value == "dnsrr"),
     "endpoint-locality": ("prefers_node", lambda value: value == "prefer-node"),
@@ -225,8 +246,10 @@ class CreateService(Action):
             words.append(_network(dice, model, service))
             _apply(service, words)
         words += [each for each in _draw_options(dice, model, service, 4) if "-rm=" not in each]
-        if dice.chance(0.5, "health"):
-            words += ["--check-port"] if dice.chance(0.7) else ["--health-cmd=true", "--health-interval=2s"]
+        if service.replicas and not any(each.startswith("--replicas") for each in words):
+            words.append(f"--replicas={dice.pick([1, 2, 2, 3])}")
+        if dice.chance(0.7, "health"):
+            words.append(dice.pick(_CHECKS))
         if model.setup.unable and service.replicas and dice.chance(0.4):
             words.append("--limit-pids=1000")
         words += ["--update-parallelism=0"] * dice.chance(0.7)
@@ -248,7 +271,7 @@ class CreateService(Action):
     def perform(self, swarm: Swarm, name: str, *words: str) -> None:
         task = swarm.journal.task_arguments(name, new_service(swarm.model.copy(), words), swarm.program)
         task += map(str, TARGET_PORTS)
-        given = [one for each in words for one in (PORT_CHECK if each == "--check-port" else [each])]
+        given = [one for each in words for one in _CHECKS.get(each, [each])]
         given.append(f"--constraint=node.labels.{name}!=barred")  # for `service evict`
         swarm.command("service", "create", "-d", f"--name={name}", *given, *_SHORT_WAITS, *task)
 
@@ -306,7 +329,7 @@ class RemoveService(Action):
 
 
 class CrashTask(Action):
-    verb, weight, needs_manager = "task crash", 1.5, False
+    verb, weight, needs_manager = "task crash", 4, False
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         name = dice.pick(model.services)

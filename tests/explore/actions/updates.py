@@ -67,7 +67,8 @@ class RollService(Action):
         _require_tasks_on_sound_workers(model, name)
         service = model.services[name]
         require(not service.dnsrr and not service.has_host_port)
-        _store(model, name, replace(service, start_first=True, checks_port=True, forced=model.next_serial()))
+        checked = replace(service, start_first=True, checks_port=True, checks_often=False)
+        _store(model, name, replace(checked, forced=model.next_serial()))
 
     def perform(self, swarm: Swarm, name: str) -> dict[str, int]:
         from tests.explore.driver import requests

@@ -56,6 +56,10 @@ class Journal:
             self._finished.add(job.serial)
             self._release_jobs()
 
+    def mark_sick(self, task: str) -> None:
+        """Make the task fail the check of `--check-often`."""
+        (self._folder / f"sick-{task}").touch()
+
     def clear(self) -> None:
         with self._lock:
             self._runs, self._finished = [], set()

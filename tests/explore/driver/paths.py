@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +16,7 @@ from tests.explore.driver.prober import Probe, Prober
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.visitor import is_running, visitor
 from tests.explore.model.names import all_lookups
-from tests.explore.model.routes import Route
+from tests.explore.model.routes import Flow, Route, ToEndpoint, all_routes
 from tests.explore.model.state import SWARM_PORT, Placement
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -23,22 +24,25 @@ from swarmnet.api.v1 import types_pb2 as types
 
 _NOTICE_S: Final = 10.0
 """The time after which no new connection may take a dead path."""
+_RETURN_S: Final = 60.0
+_ROUTES: Final = 8
+_ESP: Final = "ip protocol 50"
 _WATCH_S: Final = 2.0
 _NEW_ADDRESS: Final = "10.133.0.99"
 _TABLE: Final = "table bridge explore"
 _ONE_DATAGRAM: Final = "exec 3<>/dev/udp/listener/80 && echo >&3 && read -n1 -t20 <&3"
 
 
+def _drop(swarm: Swarm, host: str, *kinds: str) -> None:
+    rules = [f"ip {end} {swarm.model.address(host)} {e} drop" for end in ("saddr", "daddr") for e in kinds]
+    chain = "\n".join(["type filter hook forward priority 0", *rules])
+    subprocess.run(
+        ["nft", "-f-"], input=f"{_TABLE} {{\nchain block {{\n{chain}\n}}\n}}\n", text=True, check=True
+    )
+
+
 def block(swarm: Swarm, host: str, network: str) -> dict[str, int]:
-    def drop() -> None:
-        kinds = "ip protocol 50", "udp dport { 4500, 4789 }", "udp sport 4500"
-        rules = [
-            f"ip {end} {swarm.model.address(host)} {e} drop" for end in ("saddr", "daddr") for e in kinds
-        ]
-        chain = "\n".join(["type filter hook forward priority 0", *rules])
-        subprocess.run(
-            ["nft", "-f-"], input=f"{_TABLE} {{\nchain block {{\n{chain}\n}}\n}}\n", text=True, check=True
-        )
+    drop = partial(_drop, swarm, host, _ESP, "udp dport { 4500, 4789 }", "udp sport 4500")
 
     def unreported() -> list[str]:
         nodes = (each.node for each in swarm.api.ListNodes(control.ListNodesRequest()).nodes)
@@ -54,6 +58,67 @@ def block(swarm: Swarm, host: str, network: str) -> dict[str, int]:
 
 def unblock() -> None:
     subprocess.run(["nft", f"delete {_TABLE}"], check=True)
+
+
+def block_esp(swarm: Swarm, host: str, network: str) -> dict[str, int]:
+    """Drop ESP. The host's tasks must soon answer again, and `status` must name the fallback."""
+    routes = [each for each in _encrypted_routes(swarm, host) if each.network == network][:_ROUTES]
+    waits.until_none(swarm, "new_connections_follow_rules", partial(_unanswered, routes))
+    _drop(swarm, host, _ESP)
+    waits.until_none(swarm, "esp_falls_back", partial(_unanswered, routes), _NOTICE_S)
+
+    def unreported() -> list[str]:
+        out = " ".join(swarm.attempt("status").out.split())
+        return [] if _fallbacks(swarm, host) and "UDP port 4500" in out else [f"`status` says: {out}"]
+
+    def watch() -> None:
+        waits.until_none(swarm, "fallbacks_are_reported", unreported)
+        time.sleep(_WATCH_S)
+
+    return {"requests answered in UDP": requests.none_may_fail(swarm, "esp_falls_back", routes, watch)}
+
+
+def unblock_esp(swarm: Swarm, host: str) -> dict[str, int]:
+    def watch() -> None:
+        unblock()
+        limit_s = _RETURN_S * 2**swarm.model.past_outages + _NOTICE_S
+        waits.until_none(swarm, "esp_returns", partial(_fallbacks, swarm, host), limit_s)
+        time.sleep(_WATCH_S)
+
+    routes = _encrypted_routes(swarm, host)[:_ROUTES]
+    waits.until_none(swarm, "esp_falls_back", partial(_unanswered, routes))
+    return {
+        "requests answered in returns to ESP": requests.none_may_fail(swarm, "esp_returns", routes, watch)
+    }
+
+
+def _encrypted_routes(swarm: Swarm, host: str) -> list[Route]:
+    """Return the allowed routes from and to single tasks of the host, shuffled. No balancer can avoid them."""
+    routes = [
+        each
+        for each in all_routes(swarm.model, requests.await_calm(swarm))
+        if isinstance(each, ToEndpoint) and each.encrypted and each.flow is Flow.NEW
+        if each.hosts() > {host} and each.verdict(swarm.model).passes
+    ]
+    return random.sample(routes, len(routes))
+
+
+def _unanswered(routes: Sequence[Route]) -> list[str]:
+    probes = Prober().exchange(Probe(each, 1) for each in routes)
+    return [f"{each.target}: {each.error}" for each in probes if not each.reply]
+
+
+def _fallbacks(swarm: Swarm, host: str) -> list[str]:
+    """Describe the host's paths that use UDP, except those through a router, which always do."""
+    nodes = {each.node.meta.id: each.node for each in swarm.api.ListNodes(control.ListNodesRequest()).nodes}
+    pairs = (
+        (node.hostname, nodes[each.peer_node_id].hostname)
+        for node in nodes.values()
+        for each in node.capabilities.conditions
+        if each.kind == types.CONDITION_KIND_ESP_IN_UDP and each.peer_node_id in nodes
+    )
+    router = swarm.model.setup.behind_router
+    return ["{} uses UDP with {}".format(*each) for each in pairs if host in each and router not in each]
 
 
 def fence(swarm: Swarm, host: str, network: str, leaving: Sequence[str]) -> dict[str, int]:

@@ -179,6 +179,10 @@ class Service:
     parallelism: int = 1
     checks_port: bool = False
     """True if a health check keeps requests from a task that does not listen yet."""
+    checks_often: bool = False
+    """True if that check runs every second, and fails on demand."""
+    revision: str = ""
+    """The version of the program in a stack file."""
     restart_limit: int | None = None
     """The number of crashes after which a slot is still sure to restart."""
 
@@ -225,6 +229,7 @@ class Kind(StrEnum):
     GOSSIP_IMPAIRED = "gossip impaired"
     NARROWED = "narrowed"
     BLOCKED = "data path blocked"
+    ESP_BLOCKED = "ESP blocked"
     FLUSHED = "flushed"
 
 
@@ -325,6 +330,10 @@ class Model:
     """The jobs whose tasks were told to complete."""
     crashes: Counter[int] = field(default_factory=Counter)
     """The crashes of each service, by its serial."""
+    stack_file: tuple[str, ...] = ()
+    """The arguments of the last `stack deploy`."""
+    past_outages: int = 0
+    """The faults of links and hosts in earlier rounds."""
     promoted: str = ""
     """The worker that is a manager for now."""
     backup: Backup | None = None

@@ -1,0 +1,139 @@
+"""Actions on a stack (docs/stacks.md). Its services are like all others, so any action may change them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from tests.explore.actions import rules
+from tests.explore.actions.action import Action, Dice, require_calm
+from tests.explore.actions.services import CreateService, RemoveService, _store, draw_mesh_port, new_service
+from tests.explore.model.state import ALIASES, STACK, Model, Port, Service, require
+
+if TYPE_CHECKING:
+    from tests.explore.driver.swarm import Swarm
+
+_OPTIONS: Final = ("--network", "--replicas", "--allow-from", "--publish", "--revision")
+
+
+def _members(model: Model) -> list[str]:
+    """Return the services with the stack's label, whichever command set it."""
+    return [name for name, each in model.services.items() if each.stack == STACK]
+
+
+def _entries(words: Sequence[str]) -> dict[str, list[str]]:
+    """Split `x --a y --b` into the options of each key."""
+    entries: dict[str, list[str]] = {}
+    for word in words:
+        if word in ALIASES:
+            entries[word] = []
+        elif word != "--prune":
+            require(entries and word.partition("=")[0] in _OPTIONS)
+            entries[list(entries)[-1]].append(word)
+    return entries
+
+
+def _draw_entry(dice: Dice, model: Model, key: str) -> list[str]:
+    drawn = {
+        "--network": f"name={dice.pick(model.networks)}",
+        "--replicas": dice.pick([1, 2, 2, 3]),
+        "--allow-from": rules.draw_source(dice),
+        "--publish": draw_mesh_port(dice, model) if dice.chance(0.5, "ports") else "",
+        "--revision": dice.randint(1, 9),
+    }
+    if old := _entries(model.stack_file).get(key):
+        changed = dice.sample(_OPTIONS, dice.randint(0, 2))
+        drawn = dict(each.split("=", 1) for each in old) | {each: drawn[each] for each in changed}
+    return [key, *(f"{option}={value}" for option, value in drawn.items() if value)]
+
+
+class Deploy(Action):
+    """`stack deploy [--prune] KEY OPTION... [KEY OPTION...]` deploys a file with the services `x` or `y`.
+
+    The options are some of `service create`, and `--revision=N`, which stands for a new image.
+    """
+
+    verb, weight, feature = "stack deploy", 5, "stacks"
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        keys = dice.sample(ALIASES, dice.pick([1, 1, 2]))
+        words = [word for key in keys for word in _draw_entry(dice, model, key)]
+        yield " ".join([self.verb, *["--prune"] * dice.chance(0.5), *words])
+
+    def expect(self, model: Model, *words: str) -> None:
+        require(entries := _entries(words))
+        for name in _members(model) if "--prune" in words else ():
+            if name.removeprefix(f"{STACK}_") not in entries:
+                RemoveService().expect(model, name)
+        for key, given in entries.items():
+            _expect_service(model, key, given)
+            model.validate()  # the changes are made one by one
+        model.stack_file = words
+
+    def perform(self, swarm: Swarm, *words: str) -> None:
+        from tests.explore.driver import stacks
+
+        Deploy.expect(self, model := swarm.model.copy(), *words)
+        services = {key: model.services[f"{STACK}_{key}"] for key in _entries(words)}
+        stacks.deploy(swarm, services, prune="--prune" in words)
+
+
+def _expect_service(model: Model, key: str, given: Sequence[str]) -> None:
+    name = f"{STACK}_{key}"
+    words = [f"{each},alias={key}" if each.startswith("--network") else each for each in given]
+    words += f"--label=com.docker.stack.namespace={STACK}", "--check-port", "--update-parallelism=0"
+    new = new_service(model.copy(), words)
+    require(len(new.networks) == 1 and all(each == Port(each.target) for each in new.ports.values()))
+    if (old := model.services.get(name)) is None:
+        CreateService().expect(model, name, *words)
+        return
+    require(old.stack == STACK)
+    new = replace(new, serial=old.serial, forced=model.next_serial() if _differ(old, new) else old.forced)
+    if new != old:
+        _store(model, name, new)
+    else:
+        model.previous.pop(name, None)  # the manual does not say whether this counts as a version
+
+
+def _differ(old: Service, new: Service) -> bool:
+    return (old.revision, old.files) != (new.revision, new.files)
+
+
+class Redeploy(Deploy):
+    """`stack redeploy` deploys the last file again while the services match it. No task may be replaced."""
+
+    verb, weight = "stack redeploy", 3
+
+    def draw(self, _dice: Dice, _model: Model) -> Iterator[str]:
+        yield self.verb
+
+    def expect(self, model: Model) -> None:
+        require_calm(model)
+        before = dict(model.services)
+        super().expect(model, *model.stack_file)
+        require(model.services == before)
+
+    def perform(self, swarm: Swarm) -> dict[str, int]:
+        from tests.explore.driver import stacks
+
+        with stacks.keeping_tasks(swarm):
+            super().perform(swarm, *swarm.model.stack_file)
+        return {"unchanged deploys": 1}
+
+
+class RemoveStack(Action):
+    verb, weight, feature = "stack rm", 1.5, "stacks"
+
+    def draw(self, _dice: Dice, model: Model) -> Iterator[str]:
+        require(model.stack_file)
+        yield self.verb
+
+    def expect(self, model: Model) -> None:
+        require(members := _members(model))
+        for name in members:
+            RemoveService().expect(model, name)
+        model.stack_file = ()
+
+    def perform(self, swarm: Swarm) -> None:
+        swarm.command("stack", "rm", STACK)

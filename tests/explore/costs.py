@@ -1,0 +1,22 @@
+"""The seconds that the lines of a plan take, rounded from the logs of episodes on two cores."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_COMMAND_S: Final = 0.2
+_SECONDS: Final = {
+    2: ("settle", "start", "boot", "files rm", "network rm", "service exclude", "shutdown", "stack redeploy"),
+    5: ("node maintain", "node rejoin", "own dns", "service break", "service stall", "task sicken"),
+    7: ("check", "root rotate", "node demote"),
+    12: ("first packet", "node drain", "service evict", "service roll", "block esp"),
+    15: ("service strand", "shutdown watched", "silent"),
+    20: ("block", "node promote", "swarm restore", "renumber"),
+    40: ("disk fill", "fence", "service hopeless"),
+    70: ("node abandon", "unblock esp"),
+}
+_BY_VERB: Final = {verb: seconds for seconds, verbs in _SECONDS.items() for verb in verbs}
+
+
+def cost_s(verb: str, *words: str) -> float:
+    return float(words[0]) if verb == "wait" and words else _BY_VERB.get(verb, _COMMAND_S)

@@ -1,0 +1,58 @@
+"""Stack files for the model's services."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tests.explore.actions.action import fields, options
+from tests.explore.actions.services import PORT_CHECK
+from tests.explore.driver import requests
+from tests.explore.driver.failure import require_none
+from tests.explore.driver.swarm import Swarm
+from tests.explore.model.state import STACK, TARGET_PORTS, Service
+
+
+def deploy(swarm: Swarm, services: dict[str, Service], *, prune: bool) -> None:
+    content = {
+        "services": {key: _entry(swarm, f"{STACK}_{key}", each) for key, each in services.items()},
+        "networks": {name: {"external": True} for each in services.values() for name in each.networks},
+    }
+    (file := swarm.lab.folder / "stack.yml").write_text(json.dumps(content).replace("$", "$$"))
+    swarm.command("stack", "deploy", "--detach=true", f"--compose-file={file}", *["--prune"] * prune, STACK)
+
+
+@contextmanager
+def keeping_tasks(swarm: Swarm) -> Iterator[None]:
+    before = requests.await_calm(swarm)
+    yield
+    kept = requests.await_calm(swarm).ids()
+    lost = [f"{each} was replaced" for each in before.endpoints if each.id not in kept]
+    require_none("unchanged_deploys_replace_nothing", lost)
+
+
+def _entry(swarm: Swarm, name: str, service: Service) -> dict[str, object]:
+    arguments = swarm.journal.task_arguments(name, service, swarm.program)
+    image_at = arguments.index("host")
+    given = options(arguments[:image_at])
+    mount = fields(dict(given)["mount"].removesuffix(",readonly"))
+    check = {option.removeprefix("health-").replace("-", "_"): value for option, value in options(PORT_CHECK)}
+    sources = ["/" * each[0].isalpha() + each for each in sorted(service.allow_from)]
+    return {
+        "image": "host",
+        "command": [*arguments[image_at + 1 :], *map(str, TARGET_PORTS)],
+        "environment": [f"REVISION={service.revision}", *(e for option, e in given if option == "env")],
+        "volumes": [mount | {"read_only": True}],
+        "networks": list(service.networks),
+        "ports": [f"{key.number}:{each.target}/{key.protocol}" for key, each in service.ports.items()],
+        "healthcheck": {"test": check.pop("cmd"), **check},
+        "deploy": {
+            "replicas": service.replicas,
+            "labels": {"swarmnet.allow-from": sources} if sources else {},
+            "placement": {"constraints": [f"node.labels.{name}!=barred"]},
+            "restart_policy": {"delay": "1s"},
+            "update_config": {"parallelism": service.parallelism, "monitor": "1s"},
+            "rollback_config": {"monitor": "1s"},
+        },
+    }

@@ -1,0 +1,81 @@
+"""What seeds and fixed plans cover, without a lab."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+from tests.explore import plan as plans
+from tests.explore import workload
+from tests.explore.actions.action import ACTIONS
+from tests.explore.costs import cost_s
+from tests.explore.model.state import Model, Setup
+from tests.explore.plan import CHECK, Plan
+
+
+def verbs(plan):
+    return {plans.split(line)[0].verb for line in plan.lines if line != CHECK}
+
+
+def twenty_minutes(first):
+    """Yield each line of that many seeds, with the state at the last check and the state before the line."""
+    left_s = 1200
+    for seed in range(first, first + 100):
+        plan = plans.draw(seed, Setup(1 if seed % 2 else 3), 12)
+        checked = model = Model(plan.setup)
+        for line in plan.lines:
+            verb, words = (CHECK, ()) if line == CHECK else (plans.split(line)[0].verb, plans.split(line)[1])
+            if (left_s := left_s - cost_s(verb, *words)) < 0:
+                return
+            yield verb, checked, model
+            model = plans.after(model, line)
+            checked = model if line == CHECK else checked
+
+
+def measure(runs):
+    """Return the means of several runs. A fault meets only services that ran before it, and are kept."""
+    counts = Counter()
+    for run in range(runs):
+        lines = list(twenty_minutes(100 * run))
+        counts["verbs"] += len({verb for verb, *_ in lines})
+        for verb, checked, model in lines:
+            if verb != CHECK:
+                counts["changes during faults"] += bool(model.faults) and not ACTIONS[verb].is_fault
+            elif model.changes.faults:
+                counts["faulty rounds"] += 1
+                for need in (workload.called, workload.published, workload.guarded):
+                    counts[need.__name__] += bool(set(need(checked)) - model.changes.replaced)
+    return {name: count / runs for name, count in counts.items()}
+
+
+def test_faults_meet_replicated_services_under_traffic():
+    means = measure(4)
+    assert means["faulty rounds"] > 30
+    assert means["changes during faults"] > 100
+    assert means["verbs"] > 40
+    assert min(means["called"], means["published"]) > 0.65 * means["faulty rounds"]
+    assert means["guarded"] > 0.4 * means["faulty rounds"]
+
+
+def test_seeds_use_every_action_whatever_the_weights(monkeypatch):
+    setups = [Setup(), Setup(3, esp=True), Setup(3, worker_count=5, soak=True), Setup(engine=True)]
+    setups += Setup(esp=True, router=True), Setup(previous=True)
+    unused = set(ACTIONS)
+    for seed, setup in enumerate(setups * 50):
+        for verb, action in ACTIONS.items():
+            monkeypatch.setattr(type(action), "weight", action.weight and (50 if verb in unused else 1))
+        if not (unused := unused - verbs(plans.draw(seed, setup, 8))):
+            break
+    assert unused == set()
+
+
+def test_a_seed_has_one_plan_which_survives_as_text():
+    plan = plans.draw(0, Setup(esp=True), 12)
+    assert Plan.parse(str(plan).replace("\n", "  # a remark\r\n")) == plan == plans.draw(0, plan.setup, 12)
+
+
+def test_fixed_plans_are_valid_and_use_every_action():
+    fixed = [Plan.parse(each.read_text()) for each in Path(__file__).with_name("plans").glob("*.txt")]
+    for each in fixed:
+        each.validate()
+    assert set(ACTIONS).difference(*map(verbs, fixed)) == set()
