@@ -84,6 +84,10 @@ def in_rekeyed_tunnel(cause: Cause, path: Path) -> bool:
     return path.overlay == cause.subject and in_tunnel(cause, path)
 
 
+def in_encrypted_tunnel(_cause: Cause, path: Path) -> bool:
+    return path.encrypted and path.balancer != path.server.host
+
+
 def across_cut(cause: Cause, path: Path) -> bool:
     return any(cause.fault.separates(*hop) for hop in pairwise(path.hosts))
 
@@ -220,6 +224,8 @@ TABLE: Final = (
     Row("worker away", _AWAY, Harm.SILENCE, balanced_on_host, 0, _DETECTION, of_worker),
     Row("manager away", (*_AWAY, Kind.OFF, Kind.CUT, Kind.IMPAIRED), Harm.LAG, to_new_task, APPLIED,
         "policy-reference.md#guarantees-and-limits", hinders_manager),
+    Row("keys restored", (Change.COMMAND,), Harm.LOSS | Harm.DEMOTED, in_encrypted_tunnel, APPLIED,
+        "recovery.md#restore", verb("swarm restore")),
     Row("engine down", (Change.ENGINE_DOWN,), Harm.LOSS | _NO_DNS, through_engine, APPLIED, "docker.md"),
 
     # Hosts. After a power loss, the benchmark's median must be 1.6 s; a single case gets three times that.
