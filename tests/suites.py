@@ -141,7 +141,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         ],
         # These two run alone: a lab that is short of CPU time drops packets.
         [Part("hitless", "hitless", "kernel")],
-        [Part("explore", "explore", "explore", labs=2)],
+        [Part("explore", "explore", "explore", labs=4)],
     ],
     "test-nightly": [
         [

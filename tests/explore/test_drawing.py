@@ -49,11 +49,11 @@ def measure(runs):
 
 
 def test_faults_meet_replicated_services_under_traffic():
-    means = measure(4)
-    assert means["faulty rounds"] > 30
-    assert means["changes during faults"] > 100
-    assert means["verbs"] > 40
-    assert min(means["called"], means["published"]) > 0.65 * means["faulty rounds"]
+    means = measure(3)
+    assert means["faulty rounds"] > 36
+    assert means["changes during faults"] > 125
+    assert means["verbs"] > 44
+    assert min(means["called"], means["published"]) > 0.75 * means["faulty rounds"]
     assert means["guarded"] > 0.4 * means["faulty rounds"]
 
 
@@ -64,7 +64,7 @@ def test_seeds_use_every_action_whatever_the_weights(monkeypatch):
     for seed, setup in enumerate(setups * 50):
         for verb, action in ACTIONS.items():
             monkeypatch.setattr(type(action), "weight", action.weight and (50 if verb in unused else 1))
-        if not (unused := unused - verbs(plans.draw(seed, setup, 8))):
+        if not (unused := unused - verbs(plans.draw(seed, setup, 4))):
             break
     assert unused == set()
 

@@ -74,6 +74,13 @@ def test_every_cause_has_a_row_and_every_row_a_page():
         assert anchor in ["", *(each.lower().replace(" ", "-") for each in titles)], file
 
 
+def test_blocked_esp_excuses_only_encrypted_paths_until_the_fallback():
+    spanning = "network create n2 --opt=encrypted; service create sc --mode=global --network=name=n2"
+    round_ = round_of(f"{spanning}; block esp w1 n2; wait 40; heal")
+    assert max(each.until for each in round_.excuses if each.cause.fault) == 20
+    assert not accepts(round_, ON_W1, 11)
+
+
 @pytest.mark.parametrize("host", ["m1", "w1"])
 def test_a_delay_of_50_ms_excuses_nothing(host):
     round_ = round_of(f"impair {host} all 0 0.05; wait 6; heal", ENDED, marked_down=frozenset(["w1"]))

@@ -12,21 +12,33 @@ from tests.explore.run import play, setup_for
 pytestmark = [pytest.mark.explore, pytest.mark.timeout(1800)]
 
 
-def patient_setup(managers, esp):
-    """Return a setup in which a slow machine marks no worker down."""
-    return replace(setup_for(managers=managers, esp=esp), heartbeat_s=20)
+PLANS = {each.stem: each for each in Path(__file__).with_name("plans").glob("*.txt")}
+COUNTED = {
+    "router": ["first packets", "plaintext senders reported", "dead paths judged"],
+    "hosts": ["faults"],
+    "fallback": ["requests answered in UDP", "requests answered in returns to ESP", "dead paths judged"],
+    "engine": ["faults"],
+    "encryption": ["encryptions"],
+    "absences": ["silences judged", "requests answered beside dead paths"],
+    "maintenance": ["requests answered in evictions"],
+    "data": ["evictions judged", "returns to data"],
+    "deploys": ["unchanged deploys", "unhealthy tasks replaced", "probes beside unready tasks"],
+    "cluster": ["daemons upgraded", "promotions", "root rotations", "restores"],
+}
+"""What each plan must have judged. pytest-xdist deals them in pairs, so a short one follows a long one."""
 
 
-# Fixed plans keep their length when the actions change. They have no `silent`, which takes a minute here.
-@pytest.mark.parametrize(
-    ("name", "counted"), [("encryption", "ESP packets"), ("maintenance", "requests answered in evictions")]
-)
-def test_actions_and_faults_break_no_invariant(tmp_path, name, counted):
-    plan = plans.Plan.parse((Path(__file__).with_name("plans") / f"{name}.txt").read_text())
-    outcome = play(replace(plan, setup=patient_setup(plan.setup.managers, plan.setup.esp)), tmp_path)
+def patient(setup):
+    """Return the setup for this machine's kernel, in which a slow machine marks no worker down."""
+    local = setup_for(managers=setup.managers, esp=setup.esp)
+    return replace(setup, emulated=local.emulated, qemu=local.qemu, heartbeat_s=20)
+
+
+@pytest.mark.parametrize("name", [*COUNTED, *sorted(PLANS.keys() - COUNTED.keys())])
+def test_actions_and_faults_break_no_invariant(tmp_path, name):
+    plan = plans.Plan.parse(PLANS[name].read_text())
+    outcome = play(replace(plan, setup=patient(plan.setup)), tmp_path)
     assert not outcome.failures, f"replay with: make explore REPLAY={tmp_path}/plan.txt"
     assert outcome.counts["rounds"] == plan.lines.count(plans.CHECK)
-    assert outcome.counts["faults"] > 0
-    assert outcome.counts["open connections"] > 0
-    assert outcome.counts[counted] > 0
+    assert [each for each in ("open connections", *COUNTED.get(name, ())) if not outcome.counts[each]] == []
     assert (outcome.counts["ESP packets"] > 0) == plan.setup.esp

@@ -67,7 +67,9 @@ class Disconnect(_Docker):
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         name = dice.pick(model.docker_containers())
-        yield f"{self.verb} {name} {dice.pick(model.containers[name].networks)}"
+        if (network := dice.pick(model.networks)) not in model.containers[name].networks:
+            yield f"{Connect.verb} {name} {network}"
+        yield f"{self.verb} {name} {network}"
 
     def expect(self, model: Model, name: str, network: str) -> None:
         _require_driver(model)

@@ -71,11 +71,11 @@ class BlockEsp(_DeadPath):
 class UnblockEsp(Action):
     """`unblock esp` ends that fault as `heal` does, but watches the return to ESP. No request may fail."""
 
-    verb, weight = "unblock esp", 20
+    verb, weight = "unblock esp", 8
 
-    def draw(self, _dice: Dice, model: Model) -> Iterator[str]:
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         require(model.past_outages < 2)  # each may double the wait
-        yield self.verb
+        yield from (*BlockEsp().draw(dice, model), self.verb)
 
     def expect(self, model: Model) -> None:
         require([each.kind for each in model.faults] == [Kind.ESP_BLOCKED])

@@ -93,7 +93,7 @@ def unblock_esp(swarm: Swarm, host: str) -> dict[str, int]:
 
 
 def _encrypted_routes(swarm: Swarm, host: str) -> list[Route]:
-    """Return the allowed routes from and to single tasks of the host, shuffled. No balancer can avoid them."""
+    """Return the allowed routes from and to the host's tasks, shuffled. No balancer can avoid them."""
     routes = [
         each
         for each in all_routes(swarm.model, requests.await_calm(swarm))

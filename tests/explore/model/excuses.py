@@ -80,6 +80,10 @@ def in_tunnel(cause: Cause, path: Path) -> bool:
     return bool(path.overlay) and (cause.host == path.balancer) != (cause.host == path.server.host)
 
 
+def in_encrypted_tunnel(cause: Cause, path: Path) -> bool:
+    return path.encrypted and in_tunnel(cause, path)
+
+
 def in_rekeyed_tunnel(cause: Cause, path: Path) -> bool:
     return path.overlay == cause.subject and in_tunnel(cause, path)
 
@@ -178,6 +182,8 @@ class Row:
     """How soon after the cause's start balancers and names must prefer a sound server, if there is one."""
     shown_s: float = inf
     """How soon after the cause's start `status` must report a loss that goes on."""
+    is_bypassed: bool = False
+    """True if the swarm must work around the cause, so that `after_s` counts from its start."""
 
 
 _DEAD: Final = Harm.LOSS | Harm.HIDDEN
@@ -250,6 +256,8 @@ TABLE: Final = (
     Row("tunnels blocked", (Kind.BLOCKED,), Harm.LOSS, in_tunnel, 5, "performance.md#availability",
         avoided_s=10, shown_s=25),
     Row("tunnels blocked", (Kind.BLOCKED,), Harm.DEMOTED, over_link, 10, _PROBES),
+    Row("ESP blocked", (Kind.ESP_BLOCKED,), Harm.LOSS, in_encrypted_tunnel, 2, _PROBES, is_bypassed=True),
+    Row("ESP blocked", (Kind.ESP_BLOCKED,), Harm.DEMOTED, over_link, 10, _PROBES, is_bypassed=True),
     Row("lossy link", (Kind.IMPAIRED,), Harm.LOSS | _NO_DNS, over_link, 1, "labs.md#the-network", is_lossy),
     Row("lossy link", (Kind.IMPAIRED,), Harm.SILENCE, over_link, 0, _DETECTION, stalls_tcp),
     Row("lossy gossip", (Kind.IMPAIRED, Kind.GOSSIP_IMPAIRED, Kind.NARROWED), Harm.DEMOTED, over_link, 10,
@@ -287,5 +295,5 @@ def opened_by(causes: Iterable[Cause], applied: float, slowness: float) -> Itera
     causes = list(causes)
     for row in TABLE:
         for cause in (each for each in causes if each.what in row.causes and row.when(each)):
-            ended = min(cause.ended, applied)
+            ended = min(cause.in_force if row.is_bypassed else cause.ended, applied)
             yield Excuse(row, cause, applied if row.after_s is APPLIED else ended + row.after_s * slowness)
