@@ -80,7 +80,7 @@ def in_tunnel(cause: Cause, path: Path) -> bool:
     return bool(path.overlay) and (cause.host == path.balancer) != (cause.host == path.server.host)
 
 
-def in_encrypted_tunnel(cause: Cause, path: Path) -> bool:
+def in_esp_of_host(cause: Cause, path: Path) -> bool:
     return path.encrypted and in_tunnel(cause, path)
 
 
@@ -256,7 +256,7 @@ TABLE: Final = (
     Row("tunnels blocked", (Kind.BLOCKED,), Harm.LOSS, in_tunnel, 5, "performance.md#availability",
         avoided_s=10, shown_s=25),
     Row("tunnels blocked", (Kind.BLOCKED,), Harm.DEMOTED, over_link, 10, _PROBES),
-    Row("ESP blocked", (Kind.ESP_BLOCKED,), Harm.LOSS, in_encrypted_tunnel, 2, _PROBES, is_bypassed=True),
+    Row("ESP blocked", (Kind.ESP_BLOCKED,), Harm.LOSS, in_esp_of_host, 2, _PROBES, is_bypassed=True),
     Row("ESP blocked", (Kind.ESP_BLOCKED,), Harm.DEMOTED, over_link, 10, _PROBES, is_bypassed=True),
     Row("lossy link", (Kind.IMPAIRED,), Harm.LOSS | _NO_DNS, over_link, 1, "labs.md#the-network", is_lossy),
     Row("lossy link", (Kind.IMPAIRED,), Harm.SILENCE, over_link, 0, _DETECTION, stalls_tcp),
