@@ -18,7 +18,7 @@ from swarmnet.cli.lab.daemons import Daemon
 from swarmnet.cli.lab.instance import DaemonKind, Host
 from swarmnet.cli.output.printing import pluralize
 from swarmnet.core import status
-from swarmnet.core.errors import DeadlineExceeded, Unavailable
+from swarmnet.core.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
 from swarmnet.core.grpc_channels import DIRECT
 from swarmnet.core.limits import BOOTSTRAP_PORT
 from swarmnet.core.text import hostport
@@ -154,13 +154,13 @@ def _channel(lab: Lab, host: Host) -> grpc.aio.Channel:
 async def _result_or_none(call: Awaitable[ResultT]) -> ResultT | None:
     """Return the call's result, or None if it failed transiently and should be retried.
 
-    Managers that are starved of CPU may elect a new leader during the call.
+    Managers that are starved of CPU may elect a new leader during the call, or commit it too late.
     """
     try:
         return await call
     except grpc.aio.AioRpcError as error:
         cause = status.error_in(error.trailing_metadata())
-        if cause is None or isinstance(cause, (Unavailable, DeadlineExceeded)):
+        if cause is None or isinstance(cause, (Unavailable, DeadlineExceeded, OutcomeUnknown)):
             return None
         raise cause from None
 

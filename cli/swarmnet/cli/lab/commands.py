@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar, cast, get_args
 
 import click
 
-from swarmnet.cli.lab import fault_commands, runner
+from swarmnet.cli.lab import capacity, fault_commands, runner
 from swarmnet.cli.lab import kernel as kernels
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.instance import Layout
@@ -74,7 +74,7 @@ def run(command: tuple[str, ...], **options: Any) -> None:
     """Start a lab, run COMMAND in it, remove the lab, and exit with COMMAND's status.
 
     COMMAND reaches the swarm through SWARMNET_HOST. It runs on the underlay bridge, at 10.133.0.1/24.
-    Managers have addresses from .11, workers from .21 and other hosts from .31.
+    Managers have addresses from .11, workers from .21 and other hosts from .31 or after the workers.
     With --layout ipv6, the addresses are fd00:133::1, ::11 and so on.
 
     The exit status is 125 if the lab or COMMAND cannot start.
@@ -168,6 +168,7 @@ def _run_on_kernel(
         config.check()
         if chosen == "host":
             return runner.run(config, command, report)
-        return kernels.BOOT[chosen]([*config.command_line(), f"--logs={folder}", "--", *command])
+        argv = [*config.command_line(), f"--logs={folder}", "--", *command]
+        return kernels.BOOT[chosen](argv, capacity.guest_memory_bytes(len(config.daemons())))
 
     return runner.with_logs(logs, start)

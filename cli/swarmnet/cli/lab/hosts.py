@@ -4,6 +4,8 @@ underlay 10.133.0.1/24 (a bridge in the lab's root network namespace; see layout
   ├── m1 .11   m2 .12 …      managers
   ├── w1 .21   w2 .22 …      workers
   └── .31 …                  bare hosts, such as an attacker or a host that joins later
+
+With more than ten workers, the bare hosts follow the last worker.
 """
 
 from __future__ import annotations
@@ -18,8 +20,9 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.host.system import libc
 
 _FIRST: Final[dict[Kind, int]] = {"manager": 11, "worker": 21, "bare": 31}
-MAX_OF_A_KIND: Final = 10
-MAX_BARE: Final = 200
+_LAST: Final = 230
+MAX_MANAGERS: Final = 10
+MAX_WORKERS: Final = 100
 
 
 class HostPlan(NamedTuple):
@@ -32,15 +35,18 @@ class HostPlan(NamedTuple):
 
 def plan(managers: int, workers: int, bare: Sequence[str], layout: Layout = "flat") -> tuple[HostPlan, ...]:
     """Assign names and addresses to a lab's hosts. Raise InvalidArgument for too many hosts or a bad name."""
-    if not (0 <= managers <= MAX_OF_A_KIND and 0 <= workers <= MAX_OF_A_KIND and len(bare) <= MAX_BARE):
-        raise InvalidArgument(f"a lab has at most {MAX_OF_A_KIND} managers and {MAX_OF_A_KIND} workers")
+    if not (0 <= managers <= MAX_MANAGERS and 0 <= workers <= MAX_WORKERS):
+        raise InvalidArgument(f"a lab has at most {MAX_MANAGERS} managers and {MAX_WORKERS} workers")
+    first = _FIRST | {"bare": max(_FIRST["bare"], _FIRST["worker"] + workers)}
+    if len(bare) > (room := _LAST + 1 - first["bare"]):
+        raise InvalidArgument(f"this lab has addresses for at most {room} hosts without daemons")
     named: list[tuple[Kind, list[str]]] = [
         ("manager", [f"m{number}" for number in range(1, managers + 1)]),
         ("worker", [f"w{number}" for number in range(1, workers + 1)]),
         ("bare", list(bare)),
     ]
     hosts = tuple(
-        HostPlan(name, kind, layouts.address(layout, _FIRST[kind] + position))
+        HostPlan(name, kind, layouts.address(layout, first[kind] + position))
         for kind, names in named
         for position, name in enumerate(names)
     )

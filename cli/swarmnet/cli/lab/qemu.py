@@ -88,10 +88,10 @@ def find_kernel() -> stock_kernel.StockKernel:
     return stock_kernel.find([*_DEVICES, *_DRIVERS[_file_system()], *_NETWORK])
 
 
-def _machine(image: Path, options: str) -> list[str]:
+def _machine(image: Path, memory_bytes: int, options: str) -> list[str]:
     board = _BOARDS[distribution.current().machine]
     return [
-        _program(), "-M", board.machine, "-m", f"{guest.MEMORY_BYTES >> 20}M", "-nodefaults", "-no-reboot",
+        _program(), "-M", board.machine, "-m", f"{memory_bytes >> 20}M", "-nodefaults", "-no-reboot",
         "-display", "none", "-serial", "stdio", "-kernel", str(image),
         "-append", f"console={board.console} {_KERNEL_OPTIONS} {options}",
     ]  # fmt: skip
@@ -104,7 +104,7 @@ def kvm_works(image: Path, device: Path = Path("/dev/kvm")) -> bool:
     hung, boot = stock_kernel.cache_directory() / "kvm-hangs", Path("/proc/sys/kernel/random/boot_id")
     if hung.exists() and hung.read_text() == boot.read_text():
         return False
-    with _started([*_machine(image, ""), *KVM], (), subprocess.PIPE) as probe:
+    with _started([*_machine(image, guest.MEMORY_BYTES, ""), *KVM], (), subprocess.PIPE) as probe:
         try:
             return b"Unable to mount root" in probe.communicate(timeout=_KVM_BOOT_S)[0]
         except subprocess.TimeoutExpired:
@@ -125,14 +125,15 @@ def _emulation() -> list[str]:
     return ["-accel", "tcg,tb-size=512", "-cpu", cpu, "-icount", "shift=0"]
 
 
-def run(argv: Sequence[str]) -> int:
+def run(argv: Sequence[str], memory_bytes: int = guest.MEMORY_BYTES) -> int:
     """Run `argv` under a new kernel and return its exit status, or 128 + the signal that killed it."""
     kernel = find_kernel()
     if kvm_works(kernel.image):
         cpus = min(len(os.sched_getaffinity(0)), _MAX_CPUS)
-        command = [*_machine(kernel.image, ""), *KVM, "-smp", str(cpus)]
+        command = [*_machine(kernel.image, memory_bytes, ""), *KVM, "-smp", str(cpus)]
     else:
-        command = [*_machine(kernel.image, f"{EMULATION_OPTIONS} tsc_early_khz=1000000"), *_emulation()]
+        options = f"{EMULATION_OPTIONS} tsc_early_khz=1000000"
+        command = [*_machine(kernel.image, memory_bytes, options), *_emulation()]
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(scratch.folder("swarmnet-qemu-"))
         console = stack.enter_context((folder / "console").open("a")).fileno()
@@ -149,7 +150,7 @@ def run(argv: Sequence[str]) -> int:
             theirs |= {tag: stack.enter_context(_virtiofsd(tag, folder, console)) for tag in _CACHING}
         for name, end in theirs.items():
             command += ["-chardev", f"socket,id={name},fd={end.fileno()}"]
-        with _started([*command, *_shares()], list(theirs.values()), console) as process:
+        with _started([*command, *_shares(memory_bytes)], list(theirs.values()), console) as process:
             for end in theirs.values():
                 end.close()
             Thread(target=port_forwarding.Machine(ours["ports"]).run, daemon=True).start()
@@ -158,7 +159,7 @@ def run(argv: Sequence[str]) -> int:
         if (status := guest.status(folder)) is None:
             raise Internal(
                 f"qemu ended before the command finished: {guest.console(folder)}",
-                hint=f"Check that the machine has {guest.MEMORY_BYTES >> 30} GiB of free memory.",
+                hint=f"Check that the machine has {memory_bytes >> 30} GiB of free memory.",
             )
         return status
 
@@ -195,13 +196,11 @@ def _virtiofsd(tag: str, folder: Path, console: int) -> Generator[socket.socket]
             yield connection
 
 
-def _shares() -> list[str]:
+def _shares(memory_bytes: int) -> list[str]:
     if _file_system() == "9p":
         options, each = "", "-virtfs local,path=/,mount_tag={0},security_model=none,multidevs=remap"
     else:
-        options = (
-            f"-object memory-backend-memfd,id=ram,size={guest.MEMORY_BYTES},share=on -numa node,memdev=ram"
-        )
+        options = f"-object memory-backend-memfd,id=ram,size={memory_bytes},share=on -numa node,memdev=ram"
         each = "-device vhost-user-fs-pci,chardev={0},tag={0}"
     return " ".join([options, *map(each.format, _CACHING)]).split()
 

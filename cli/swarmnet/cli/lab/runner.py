@@ -25,7 +25,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, NoReturn
 
-from swarmnet.cli.lab import cgroups, hosts, init_requests, layouts, outside, profiles, scratch
+from swarmnet.cli.lab import capacity, cgroups, hosts, init_requests, layouts, outside, profiles, scratch
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.instance import DaemonKind, Layout
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
@@ -93,6 +93,7 @@ class LabConfig:
 
 def run(wanted: LabConfig, command: Sequence[str], report: Callable[[str], None]) -> int:
     """Start a lab, run `command` in it, and return its exit status."""
+    capacity.raise_neighbour_limits(len(wanted.sites()), report)
     with scratch.folder("swarmnet-lab-") as folder, cgroups.lab_cgroups(folder.name):
         libc.unshare(libc.CLONE_NEWPID)
         pid = os.fork()

@@ -25,7 +25,6 @@ from swarmnet.cli.lab import guest, port_forwarding, scratch, stock_kernel, uml_
 from swarmnet.core.errors import Internal, NotSupportedHere
 
 UML: Final = "linux.uml"
-_MEMORY_BYTES: Final = guest.MEMORY_BYTES
 _POLL_INTERVAL_S: Final = 0.5
 _SWITCH_OFF_S: Final = 5.0
 _NICENESS: Final = -20
@@ -56,7 +55,7 @@ def _may_trace() -> bool:
     return subprocess.call([sys.executable, "-I", "-S", "-c", probe]) == 0
 
 
-def run(argv: Sequence[str]) -> int:
+def run(argv: Sequence[str], memory_bytes: int = guest.MEMORY_BYTES) -> int:
     """Run `argv` under a new kernel and return its exit status, or 128 + the signal that killed it."""
     with contextlib.ExitStack() as stack:
 
@@ -69,11 +68,12 @@ def run(argv: Sequence[str]) -> int:
         libraries = stack.enter_context(uml_registers.preloaded(folder))
         ours, theirs = (stack.enter_context(each) for each in socket.socketpair())
         Thread(target=port_forwarding.Machine(ours).run, daemon=True).start()
-        memory = held(os.open(memory_directory([Path("/dev/shm"), folder, Path.cwd()]), os.O_RDONLY))  # noqa: S108
+        place = memory_directory([Path("/dev/shm"), folder, Path.cwd()], memory_bytes)  # noqa: S108
+        memory = held(os.open(place, os.O_RDONLY))
         files, stderr = held(os.open(folder, os.O_RDONLY)), held(os.dup(2))
         env = os.environ | {"TMPDIR": _path(memory), "LD_PRELOAD": " ".join(map(_path, libraries))}
         passed = (files, stderr, theirs.fileno())
-        ended = _boot(_command(folder, *passed), env, (*passed, memory, *libraries), folder)
+        ended = _boot(_command(folder, memory_bytes, *passed), env, (*passed, memory, *libraries), folder)
         if (status := guest.status(folder)) is None:
             raise _failure(ended, guest.console(folder))
         return status
@@ -84,7 +84,7 @@ def _path(descriptor: int) -> str:
     return f"/proc/self/fd/{descriptor}"
 
 
-def memory_directory(candidates: Sequence[Path]) -> Path:
+def memory_directory(candidates: Sequence[Path], memory_bytes: int) -> Path:
     """Return the first directory that can hold the kernel's memory. A container's /dev/shm cannot."""
     reasons = []
     for path in candidates:
@@ -92,13 +92,13 @@ def memory_directory(candidates: Sequence[Path]) -> Path:
             reasons.append(f"{path} is not writable")
         elif os.statvfs(path).f_flag & os.ST_NOEXEC:
             reasons.append(f"{path} is mounted noexec")
-        elif (free := shutil.disk_usage(path).free) < _MEMORY_BYTES:
+        elif (free := shutil.disk_usage(path).free) < memory_bytes:
             reasons.append(f"{path} has only {free >> 20} MiB free")
         else:
             return path
     raise NotSupportedHere(
         f"user-mode-linux has no place for its memory: {'; '.join(reasons)}",
-        hint=f"Use --kernel qemu, or set TMPDIR to a directory with {_MEMORY_BYTES >> 30} GiB free "
+        hint=f"Use --kernel qemu, or set TMPDIR to a directory with {memory_bytes >> 30} GiB free "
         "that is not mounted noexec.",
     )
 
@@ -182,9 +182,9 @@ def _boost_autogroup(pid: int) -> None:
         Path(f"/proc/{pid}/autogroup").write_text(str(_NICENESS))
 
 
-def _command(folder: Path, files: int, stderr: int, browsers: int) -> list[str]:
+def _command(folder: Path, memory_bytes: int, files: int, stderr: int, browsers: int) -> list[str]:
     return [
-        UML, f"mem={_MEMORY_BYTES >> 20}M", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "rw",
+        UML, f"mem={memory_bytes >> 20}M", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "rw",
         f"uml_dir={_path(files)}", "con=null", "con0=fd:0,fd:1", f"con1=null,fd:{stderr}", "con2=null,fd:2",
         f"con3=fd:{browsers}", "console=tty2", "quiet", "loglevel=1",
         "init=/bin/sh", "--", f'"{folder}/init"',

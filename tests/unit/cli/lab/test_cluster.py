@@ -15,7 +15,7 @@ from swarmnet.api.v1.control_pb2_grpc import ControlServicer, add_ControlService
 from swarmnet.api.v1.local_pb2_grpc import LocalServicer, add_LocalServicer_to_server
 from swarmnet.cli.lab import cluster, instance
 from swarmnet.core import status
-from swarmnet.core.errors import NoLeader, PermissionDenied, SwarmnetError
+from swarmnet.core.errors import NoLeader, OutcomeUnknown, PermissionDenied, SwarmnetError
 from swarmnet.lab import Host, Lab
 
 
@@ -79,7 +79,9 @@ def _form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Slow) -> Non
     asyncio.run(form())
 
 
-@pytest.mark.parametrize("error", [None, NoLeader()], ids=["connection lost", "no leader"])
+@pytest.mark.parametrize(
+    "error", [None, NoLeader(), OutcomeUnknown("late")], ids=["connection lost", "no leader", "slow commit"]
+)
 def test_unanswered_requests_are_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: SwarmnetError | None
 ) -> None:

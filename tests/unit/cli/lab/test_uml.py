@@ -20,7 +20,6 @@ def kernel(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     monkeypatch.setattr(uml, "_POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(uml, "_SWITCH_OFF_S", 0.01)
-    monkeypatch.setattr(uml, "_MEMORY_BYTES", 1)
     monkeypatch.setattr(uml.uml_registers, "_PROCESSORS", Path(os.devnull))
 
     def install(script):
@@ -32,26 +31,26 @@ def kernel(tmp_path, monkeypatch):
 
 def test_kernel_that_hangs_at_power_off_is_killed(kernel, tmp_path):
     kernel(f"echo $$ >{tmp_path}/pid; {FINISH}; exec sleep infinity")
-    assert uml.run(["true"]) == 3
+    assert uml.run(["true"], 1) == 3
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
 
 
 def test_panicked_kernel_is_killed_and_its_message_reported(kernel):
     kernel("echo 'Kernel panic - not syncing: no init' >&2; exec sleep infinity")
     with pytest.raises(Internal, match="before the command finished: Kernel panic - not syncing: no init"):
-        uml.run(["true"])
+        uml.run(["true"], 1)
 
 
 def test_kernel_exit_status_is_reported(kernel):
     kernel("exit 5")
     with pytest.raises(Internal, match="status 5"):
-        uml.run(["true"])
+        uml.run(["true"], 1)
 
 
 @pytest.mark.root
 def test_guest_processes_end_when_the_launcher_is_killed(kernel):
     kernel("sleep 60 & echo up; wait")
-    argv = [sys.executable, "-c", "from swarmnet.cli.lab import uml; uml._MEMORY_BYTES = 1; uml.run([])"]
+    argv = [sys.executable, "-c", "from swarmnet.cli.lab import uml; uml.run([], 1)"]
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as launcher:
         assert launcher.stdout.readline() == b"up\n"
         launcher.kill()
@@ -59,9 +58,8 @@ def test_guest_processes_end_when_the_launcher_is_killed(kernel):
 
 
 def test_refusal_says_why_each_directory_cannot_hold_the_memory(tmp_path, monkeypatch):
-    monkeypatch.setattr(uml, "_MEMORY_BYTES", 1 << 62)
     with pytest.raises(NotSupportedHere, match=r"missing is not writable; .* has only \d+ MiB free"):
-        uml.memory_directory([tmp_path / "missing", tmp_path])
+        uml.memory_directory([tmp_path / "missing", tmp_path], 1 << 62)
 
 
 @pytest.mark.root
@@ -69,7 +67,7 @@ def test_only_the_kernels_autogroup_is_boosted(kernel):
     own = Path("/proc/self/autogroup")  # a kernel may lack autogroups
     before = own.read_text() if own.exists() else ""
     kernel(f"while [ -e {own} ] && ! grep -q 'nice -20' {own}; do :; done; {FINISH}")
-    assert uml.run(["true"]) == 3
+    assert uml.run(["true"], 1) == 3
     assert (own.read_text() if own.exists() else "") == before
 
 
