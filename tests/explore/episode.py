@@ -263,6 +263,7 @@ def main(folder: Path, until: float) -> None:
     episode = Episode(Lab.load(), plan)
     episode.follow(plan.lines, until)
     if episode.has_failed:
+        (folder / "excuses.txt").write_text("".join(bystanders.describe_excuses(episode.evidence)))
         save_state(episode.swarm, folder / "state.txt")
     if plan.setup.engine:
         episode.swarm.docker.engine.kill()

@@ -24,8 +24,8 @@ PORT = "published={},protocol=tcp,target=80,mode={},client-address=default,from=
 OPENING = (
     "network create ingress --ingress",
     "network create n1 --opt=policy=enforce",
-    "service create sa --network=name=n1 --replicas=2 --allow-from=sb "
-    f"--publish={PORT.format(8080, 'ingress')}",
+    "service create sa --network=name=n1 --replicas=2 --allow-from=sb",
+    f"service update sa --publish-add={PORT.format(8080, 'ingress')}",
     "service create sb --network=name=n1",
     "check",
 )
@@ -113,6 +113,10 @@ def test_a_delay_of_50_ms_excuses_nothing(host):
 def test_a_loss_is_excused_only_on_its_paths_and_for_its_time(lines, lives, address, excused):
     round_ = round_of(lines, *lives)
     assert [at for at in (9, 13, 18, 30, 52, 65) if accepts(round_, address, at)] == excused
+
+
+def test_a_dead_backend_stays_avoided_when_its_node_is_marked_down():
+    assert not accepts(round_of(OFF, ENDED, marked_down=frozenset(["w1"])), VIRTUAL, 30)
 
 
 def test_bounds_grow_with_the_labs_slowness():

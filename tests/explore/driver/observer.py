@@ -20,6 +20,8 @@ from swarmnet.client.blocking import BlockingClient
 from swarmnet.core.errors import SwarmnetError
 
 _POLL_S: Final = 0.5
+_SLOW_STOP_S: Final = 2.0
+"""See recorder.py."""
 _EXIT_S: Final = 0.3
 """A process may close its servers this long before its connection to the journal."""
 
@@ -71,6 +73,7 @@ class Observer:
                 times = {"created": -math.inf, "serving": -math.inf}
             if id_ in self._exits and id_ not in after.ids():
                 times["alive"], times["gone"] = self._exits.pop(id_)
+                times["alive"] -= life.stop_s
             lives[id_] = replace(life, **times)
         return lives
 
@@ -88,8 +91,9 @@ class Observer:
         self._past &= tasks.keys()
         for id_ in tasks.keys() - self._lives.keys() - self._past:
             spec, host = tasks[id_].spec, self._hosts.get(tasks[id_].node_id, "")
-            checks_port = b"/dev/tcp/" in spec.SerializeToString()
-            self._lives[id_] = Life(id_, spec.name, host, frozenset(), checks_port, before, math.inf)
+            text = spec.SerializeToString()
+            traits = {"checks_port": b"/dev/tcp/" in text, "stop_s": _SLOW_STOP_S * (b"SLOW_STOP=1" in text)}
+            self._lives[id_] = Life(id_, spec.name, host, created=before, serving=math.inf, **traits)
         for id_, life in self._lives.items():
             task, news = tasks.get(id_), {}
             if task:
@@ -135,5 +139,11 @@ class Observer:
         for address in holders.keys() - self._holders.keys():
             for latest in self._vacancies.get(address, [])[-1:]:
                 latest.until = self._polled_at
-        self._follow({each.meta.id: each for each in listed if each.service_id and each.node_id})
+        self._follow(
+            {
+                each.meta.id: each
+                for each in listed
+                if each.service_id and each.node_id and each.spec.name != "ingress"
+            }
+        )
         self._holders, self._polled_at = holders, began

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
 import socket
 import threading
@@ -93,6 +95,9 @@ class Traffic:
         for probe in self.prober.collect(wait_s):
             if not probe.keep_open:
                 self._probes.append(probe)
+                if probe.sock is None and probe.error == os.strerror(errno.ENOENT):
+                    ended = probe.target.source  # its share of the probes goes to the other clients
+                    self._groups = [[e for e in group if e.source is not ended] for group in self._groups]
             elif probe.reply:
                 self._ready.append(self._busy[probe.sock])
             else:

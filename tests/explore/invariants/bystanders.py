@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
-from tests.explore.driver.prober import Probe
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.excuses import NEWS_S, Harm, Path
 from tests.explore.model.history import process_on
@@ -35,7 +34,7 @@ def _mistakes(evidence: Evidence, kind: type) -> Iterator[str]:
             error = f" ({probe.error})" * (probe.reply is None)
             steps = [each for each in evidence.round.steps if each.line and each.began <= probe.sent_at]
             since = "".join(f", {probe.sent_at - e.began:.1f} s after `{e.line[:50]}`" for e in steps[-1:])
-            yield f"{_when(probe)} {probe.target}: {ruling.mistake}{error}{since}"
+            yield f"{_clock(probe.sent_at)} {probe.target}: {ruling.mistake}{error}{since}"
 
 
 def lasting_losses_show_in_status(evidence: Evidence) -> Iterator[str]:
@@ -59,8 +58,19 @@ def ended_endpoints_stay_gone(evidence: Evidence) -> Iterator[str]:
             is_news = vacancy.since > round_.steps[0].performed
             if not (is_news and any(each.covers(path, probe.sent_at, probe.finished_at) for each in delays)):
                 ended = f"ended on {vacancy.last_host} {probe.sent_at - vacancy.since:.0f} s before"
-                yield f"{_when(probe)} {probe.target}: {address} {ended}"
+                yield f"{_clock(probe.sent_at)} {probe.target}: {address} {ended}"
 
 
-def _when(probe: Probe) -> str:
-    return time.strftime("%T", time.gmtime(probe.sent_at - time.monotonic() + time.time()))
+def describe_excuses(evidence: Evidence) -> Iterator[str]:
+    """Yield a line for each excuse of the last round."""
+    for round_ in evidence.rounds[-1:]:
+        for each in sorted(round_.excuses, key=lambda each: each.cause.began):
+            cause, life = each.cause, round_.lives.get(each.cause.subject)
+            what = f"{life.owner}@{life.host} {life.id} {sorted(life.addresses)}" if life else cause.line
+            times = f"{_clock(cause.began)} to {_clock(each.until)}"
+            yield f"{times} {each.row.name} ({each.row.harm.name}): {what or cause.host}\n"
+
+
+def _clock(monotonic: float) -> str:
+    wall = max(monotonic, 0) - time.monotonic() + time.time()
+    return f"{time.strftime('%T', time.gmtime(wall))}.{int(wall % 1 * 10)}"

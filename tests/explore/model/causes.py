@@ -38,8 +38,10 @@ class Life:
     wanted: float = inf
     """The last time at which it was not told to stop yet."""
     alive: float = inf
-    """The last time at which it had not ended yet."""
+    """The last time at which it had neither ended nor got its stop signal."""
     gone: float = inf
+    stop_s: float = 0.0
+    """How long its process stays after the stop signal, without serving."""
 
 
 class Change(Enum):
@@ -128,6 +130,7 @@ def of_task(steps: Sequence[Step], life: Life) -> Iterator[Cause]:
         what = Change.START if life.checks_port else Change.UNCHECKED_START
         yield cause(what, life.created, min(life.serving, life.gone))
     if life.gone < inf:
-        yield cause(Change.STOP, min(life.wanted, life.alive), life.gone)
-        has_crashed = any(each <= life.gone for each in crashes(steps, life.owner))
-        yield cause(Change.CRASH if has_crashed else Change.END, life.alive, life.gone)
+        # A worker withdraws an unhealthy task without being told to.
+        failures = [each for each in crashes(steps, life.owner) if each <= life.gone]
+        yield cause(Change.STOP, min(life.wanted, life.alive, *failures), life.gone)
+        yield cause(Change.CRASH if failures else Change.END, life.alive, life.gone)

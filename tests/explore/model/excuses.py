@@ -269,7 +269,7 @@ TABLE: Final = (
         "underlay-reference.md#mtu"),
 
     # Workers that were silent for long enough to be marked down
-    Row("node down", (Change.DOWN,), Harm.DEMOTED | Harm.LAG, on_host, APPLIED, _BALANCING),
+    Row("node down", (Change.DOWN,), Harm.DEMOTED, on_host, APPLIED, _BALANCING),
     Row("node down", (Change.DOWN,), _OFF_NETWORK, at_container, APPLIED, "runtime-reference.md"),
     Row("task orphaned", (Change.ORPHANED,), _OFF_NETWORK, at_subject, APPLIED, _DETECTION,
         avoided_s=NEWS_S),

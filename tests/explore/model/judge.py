@@ -182,7 +182,7 @@ class Judge:
 
     def _is_shunned(self, path: Path, result: Result) -> bool:
         """Report whether the server has been dead for so long that names must omit it."""
-        if self.open(Harm.FROZEN, path, result) or self._late_news(path, result):
+        if self._unavoided(path, result) or self._late_news(path, result):
             return False
         return any(
             each.cause.in_force + max(each.row.avoided_s, NEWS_S) * self._slowness < result.sent
