@@ -97,7 +97,7 @@ def test_a_delay_of_50_ms_excuses_nothing(host):
         (CUT, [], VIRTUAL, [13, 18]),
         (f"kill w3 worker; {CUT}", [], VIRTUAL, [13, 18, 30, 52]),
         ("partition w3 w1,w2 both; wait 40; heal", [], ON_W2, [13, 18, 30, 52]),
-        (OFF, [ENDED], VIRTUAL, [13]),
+        (OFF, [ENDED], VIRTUAL, [13, 18]),
         ("shutdown w1", [ENDED], VIRTUAL, []),
         ("kill w1 worker", [], VIRTUAL, []),
         ("narrow w1 1300", [], ON_W1, []),

@@ -234,9 +234,9 @@ TABLE: Final = (
         "recovery.md#restore", verb("swarm restore")),
     Row("engine down", (Change.ENGINE_DOWN,), Harm.LOSS | _NO_DNS, through_engine, APPLIED, "docker.md"),
 
-    # Hosts. After a power loss, the benchmark's median must be 1.6 s; a single case gets three times that.
+    # Hosts. The benchmark bounds only the median after a power loss, so one case gets a dead tunnel's time.
     Row("power lost", (Kind.OFF,), _OFF_NETWORK, on_host, APPLIED, "performance.md#availability",
-        lambda cause: not verb("shutdown")(cause), avoided_s=4.8, shown_s=18),
+        lambda cause: not verb("shutdown")(cause), avoided_s=9, shown_s=18),
     Row("host shut down", (Kind.OFF,), _OFF_NETWORK, on_host, APPLIED, "cluster.md#shut-down-a-host",
         verb("shutdown"), avoided_s=BEFOREHAND, shown_s=18),
     Row("host off", (Kind.OFF,), Harm.SILENCE, balanced_on_host, 0, _DETECTION),
