@@ -181,6 +181,15 @@ def _file(tmp_path: Path, passphrase: str = PASSPHRASE) -> tuple[str, bytes]:
     return str(tmp_path / "b"), raw
 
 
+def test_restore_waits_until_the_hosts_name_means_its_worker(host: Host, tmp_path: Path) -> None:
+    fake = host.manager()
+    fake.answers["Restore"] = [local_pb2.RestoreResponse(node_id=M1, cluster_id="c", address="10.0.0.1:2378")]
+    fake.answers["GetNode"] = [control.NodeView(node={"host_manager_id": each}) for each in (M2, "", M1)]
+    host.worker().answers["GetInfo"] = [local_pb2.LocalInfo(node_id="w", cluster_id="c")]
+    result = host.swarmnet("swarm", "restore", _file(tmp_path)[0], f"--passphrase-file={tmp_path}/passphrase")
+    assert (result.status, len(fake.requests["GetNode"])) == (0, 3)
+
+
 @pytest.mark.parametrize("how", ["file", "stdin"])
 def test_restore_sends_the_file_and_its_key(
     host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str

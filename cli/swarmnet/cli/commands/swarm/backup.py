@@ -17,6 +17,7 @@ from typing import BinaryIO, Final
 import click
 
 from swarmnet.api.v1 import control_pb2, local_pb2
+from swarmnet.cli.commands.swarm.host_worker import await_own_worker
 from swarmnet.cli.commands.swarm.key_files import MAX_KEY_FILE_BYTES, find_key
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
@@ -130,6 +131,7 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
         "leave and join again.",
         err=True,
     )
+    await_own_worker(session, answer.cluster_id, answer.node_id)
 
 
 def print_removed_managers(managers: Sequence[str], last_entry: int = 0) -> None:

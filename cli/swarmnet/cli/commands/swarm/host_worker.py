@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
+from contextlib import closing, suppress
 from typing import Final
 
 import click
@@ -66,7 +67,22 @@ def join_worker(local: Session, worker: Daemon, manager_id: str, address: str, *
         ).lstrip()
         raise
     echo(f"This host's worker ({joined.node_id}) joined the swarm.")
-    if why := _wait_for_report(local, joined.node_id, manager_id):
+    _await_pairing(local, joined.node_id, manager_id)
+
+
+def await_own_worker(session: Session, cluster_id: str, manager_id: str) -> None:
+    """Wait until this host's name means its worker again, if it has one in the restored swarm."""
+    with suppress(SwarmnetError):  # the host has no worker, or the backup lacks it
+        worker = find_daemon(session.run_dir, "worker")
+        info = worker.call(lambda daemon: daemon.GetInfo, local_pb2.GetInfoRequest())
+        if info.node_id and info.cluster_id == cluster_id:
+            with closing(session.local()) as local:
+                local.manager.GetNode(control_pb2.GetRequest(ref=info.node_id))
+                _await_pairing(local, info.node_id, manager_id)
+
+
+def _await_pairing(local: Session, worker_id: str, manager_id: str) -> None:
+    if why := _wait_for_report(local, worker_id, manager_id):
         echo(f"Warning: node commands may need the worker's ID for now: {why}", err=True)
 
 
