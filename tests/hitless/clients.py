@@ -17,10 +17,10 @@ from tests.explore.driver.prober import Probe, Prober
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Connection, Traffic
 from tests.explore.model.routes import Flow, Route, all_routes
-from tests.explore.model.state import OUTSIDE_ADDRESS, Model, Setup
+from tests.explore.model.state import OUTSIDE_ADDRESS, SWARM_PORT, Model, Setup
 from tests.hitless.swarm import ExperimentError, eventually
 
-from swarmnet.core.compat.version import V0_3, V0_4
+from swarmnet.core.compat.version import V0_2, V0_3, V0_4
 from swarmnet.lab import Lab
 
 _CONNECTIONS: Final = 60
@@ -55,7 +55,7 @@ class Clients:
         emulated = "User Mode Linux" in Path("/proc/cpuinfo").read_text()
         setup = Setup(managers=3, esp=True, emulated=emulated, heartbeat_s=heartbeat_s)
         self._swarm = swarm = Swarm(lab, Model(setup))
-        self._prober = Prober()
+        self._version, self._prober = version, Prober()
         outside.start(lab, swarm.server, setup.workers)
         for line in _plan(version, setup):
             self._create(line)
@@ -72,11 +72,20 @@ class Clients:
         rest = ["--quiet", f"--name={name}", "host", *self._swarm.server] if kind == "service" else [name]
         self._swarm.command(kind, verb, *options, *rest)
 
+    def _is_supported(self, route: Route) -> bool:
+        """Report whether the old release handles the route as the model says. The new one must handle all.
+
+        0.1.0 lets tasks reach the swarm's ports, and with IPVS, TCP to their own virtual IP can fail.
+        """
+        is_own = route.network and route.service == route.source.owner and route.protocol == "tcp"
+        return self._version >= V0_2 or not (is_own or route.port == SWARM_PORT)
+
     def _await_routes(self) -> None:
+        routes = list(filter(self._is_supported, self._routes))
         wrong: list[Probe] = []
 
         def are_right() -> bool:
-            wrong[:] = self._wrong(self._prober.exchange(Probe(each, _SILENCE_S) for each in self._routes))
+            wrong[:] = self._wrong(self._prober.exchange(Probe(each, _SILENCE_S) for each in routes))
             return not wrong
 
         try:
@@ -86,7 +95,9 @@ class Clients:
 
     def start(self) -> None:
         """Open connections, half of which stay idle, and start the traffic."""
-        chosen = random.sample(list(filter(self._passes, self._routes)), _CONNECTIONS)
+        chosen = random.sample(
+            [e for e in self._routes if self._passes(e) and self._is_supported(e)], _CONNECTIONS
+        )
         self._connections = []
         for number, probe in enumerate(
             self._prober.exchange(Probe(e, _REPLY_S, keep_open=True) for e in chosen)
@@ -100,6 +111,7 @@ class Clients:
     def finish(self) -> tuple[int, list[str]]:
         """Stop, and try each route and open connection once more. Return the probes' number and mistakes."""
         probes = [each for each in self._traffic.finish() if isinstance(each.target, Route)]
+        probes = [each for each in probes if self._is_supported(each.target)]
         probes += self._prober.exchange(each.probe(_REPLY_S) for each in self._connections)
         probes += self._prober.exchange(
             Probe(e, _REPLY_S if self._passes(e) else _SILENCE_S) for e in self._routes
