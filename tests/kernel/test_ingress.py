@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 import pytest
@@ -28,6 +29,7 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 MESH, SHOP, OTHER = 1, 2, 3
 """The slots of the tasks on each worker. The shop on w1 publishes TASK_PORT as PUBLISHED."""
 PUBLISHED, PRIVATE = 8080, 5432
+TCP_REPAIR = 19
 PORTS = frozenset({("tcp", TASK_PORT), ("udp", TASK_PORT)})
 
 
@@ -336,3 +338,33 @@ def test_kept_connection_survives_an_upgrade_to_zones(swarm: Swarm) -> None:
         accepted.settimeout(TIMEOUT_S)
         client.sendall(b"in progress")
         assert accepted.recv(100) == b"in progress"
+
+
+def test_connection_of_a_removed_backend_does_not_capture_the_next_from_its_port(swarm: Swarm) -> None:
+    one, two, state = swarm.one, swarm.two, unfiltered(wanted(swarm, swarm.two))
+    mesh, shop, other = state.sandboxes
+    add_ipv6(swarm.client)
+    public = (two.address, add_ipv6(two))[: 1 + swarm.translates_ipv6]
+
+    def connect_to(host, slot, source_port, *tasks):
+        port = MeshPort("tcp", PUBLISHED, TASK_PORT, addresses(host, slot))
+        two.apply(replace(state, sandboxes=(replace(mesh, ports=(port,)), *tasks)))
+        two.run(two.datapath.reconcile())
+        with bound(host, slot, "::", TASK_PORT, socket.SOCK_STREAM) as server:
+            for address in public:
+                connect = partial(socket.create_connection, (address, PUBLISHED), TIMEOUT_S)
+                source = ("::", source_port + 100) if ":" in address else ("0.0.0.0", source_port)
+                yield keep(swarm.client.here(partial(connect, source))), keep(server.accept()[0])
+
+    with ExitStack() as stack:
+        keep = stack.enter_context
+        draining = [*connect_to(one, OTHER, 20001, shop, other), *connect_to(two, SHOP, 20002, shop, other)]
+        for client, accepted in connect_to(two, OTHER, 20000, shop, other):
+            accepted.close()
+            assert client.recv(1) == b""
+            client.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # it ends as if its FIN were lost
+            client.close()
+        for client, accepted in (*connect_to(one, SHOP, 20000, shop), *draining):
+            client.sendall(b"x")
+            assert select.select([accepted], [], [], TIMEOUT_S)[0]
+            assert accepted.recv(1) == b"x"

@@ -106,6 +106,11 @@ class Change:
         lost = any(frontend not in new or not targets <= new[frontend] for frontend, targets in old.items())
         return lost or any(targets and not old.get(frontend) for frontend, targets in new.items())
 
+    @cached_property
+    def withdrawn(self) -> frozenset[str]:
+        """The backends that the changed frontends no longer use."""
+        return _backends(self.removed) - _backends(self.added)
+
     def affects_udp(self, destinations: Collection[str]) -> bool:
         """Report whether a UDP port of the mesh changes, or a virtual IP among `destinations`."""
         ports, virtuals = self.removed.ports + self.added.ports, self.removed.virtuals + self.added.virtuals
@@ -158,6 +163,11 @@ class Flow(NamedTuple):
     target: int
     source_port: int = 0
     source: str = ""
+
+
+def _backends(balancer: Balancer) -> frozenset[str]:
+    lists = [each.targets for each in balancer.virtuals] + [each.targets for each in balancer.ports]
+    return frozenset(target for each in lists for target in each)
 
 
 def _targets_by_frontend(balancer: Balancer) -> Mapping[object, frozenset[str]]:

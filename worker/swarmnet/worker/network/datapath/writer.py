@@ -220,6 +220,7 @@ class Writer:
             return Report(repairs=repairs.take(()))
         self._actual = None
         found = self.apply(desired, host, restoring=True)
+        self._balancers.delete_dead_connections(desired)
         self.enforcer.collect_flows()
         self.egress_rules.collect()
         return replace(found, repairs=self._repairs.take(desired.networks, self._failures))

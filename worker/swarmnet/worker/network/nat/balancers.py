@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, TypeAlias
@@ -19,6 +19,8 @@ from typing import Final, Protocol, TypeAlias
 import structlog
 
 from swarmnet.core.network.datapath.balancing import Balancer, Change, ChangeCache, stale_flow_test
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.firewall.balancer import MARKER_PREFIX, PRIORITY_MARKER
 from swarmnet.worker.compat import legacy_ipvs
 from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
@@ -26,7 +28,12 @@ from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import dns_redirect, return_path
 from swarmnet.worker.network.nat.nftables_nat import NftablesNat, OldNftablesNat
 from swarmnet.worker.network.netlink.closing import close_later
-from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, set_timeouts, timeout_settings
+from swarmnet.worker.network.netlink.conntrack import (
+    delete_tcp_connections,
+    delete_udp_flows,
+    set_timeouts,
+    timeout_settings,
+)
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.settings import Setting, sysctls
@@ -75,6 +82,8 @@ class _Installed:
     udp_destinations: set[str] | None = None
     udp_flow_count: int | None = None
     """The destinations of the sandbox's UDP flows when they were last listed, and its flow counter then."""
+    withdrawn: set[str] = field(default_factory=set)
+    """The former backends to which TCP connections may still lead."""
 
 
 class Balancers:
@@ -119,12 +128,30 @@ class Balancers:
                 change = self._changes.between(before, balancer)
                 installed.nat.update(before, balancer, change)
                 installed.balancer = balancer
+                installed.withdrawn |= change.withdrawn
                 if change.leaves_stale_flows:
                     self._delete_stale_flows(sandbox, change)
             self._route(sandbox, before, balancer)
         except BaseException:
             self.forget(sandbox)
             raise
+
+    def delete_dead_connections(self, desired: Desired) -> None:
+        """Delete the TCP conntrack entries of former backends whose endpoints have left `desired`."""
+        if not any(each.withdrawn for each in self._installed.values()):
+            return
+        # A MAC stands for both addresses of an endpoint.
+        existing = {each.mac for network in desired.networks for each in network.endpoints}
+        existing |= {each.mac for sandbox in desired.sandboxes for each in sandbox.endpoints}
+        for sandbox, installed in self._installed.items():
+            if gone := {each for each in installed.withdrawn if mac_of(each) not in existing}:
+                with suppress(OSError), self._namespaces.entered(sandbox):  # the next repair tries again
+                    netlink = Netlink(NETLINK_NETFILTER)
+                    try:
+                        delete_tcp_connections(netlink, gone)
+                    finally:
+                        close_later(netlink)
+                    installed.withdrawn -= gone
 
     def read(self, sandboxes: Iterable[str]) -> dict[str, Balancer]:
         """Return the balancers that are known to be complete, by sandbox name. Forget all other sandboxes."""

@@ -1,8 +1,8 @@
 """Deletion of stale conntrack entries, and conntrack timeouts.
 
 A UDP client that keeps sending keeps its entry alive, even if it leads to a removed backend or was created
-before there was any. Deleting the entry lets the next datagram pick a backend. TCP connections end on their
-own. Conversely, an idle connection breaks if its entry expires.
+before there was any. Deleting the entry lets the next datagram pick a backend. A TCP entry is deleted only
+once its backend no longer exists. Conversely, an idle connection breaks if its entry expires.
 
 The old backend may still owe a reply. So a short-lived copy replaces the entry, with an original tuple
 that no request matches: the copy translates replies only.
@@ -12,9 +12,10 @@ Constants are from linux/netfilter/nfnetlink_conntrack.h.
 
 from __future__ import annotations
 
+import re
 import socket
 import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2s
@@ -35,7 +36,9 @@ from swarmnet.worker.network.netlink.netlink import (
     address_text,
     attribute,
     attributes,
+    family_of,
     nested,
+    packed,
     u8,
     u32,
 )
@@ -171,6 +174,26 @@ def delete_udp_flows_from(netlink: Netlink, is_gone: Callable[[str], bool], port
     if not _has_none():
         with suppress(NetlinkError):
             _delete_stale(netlink, lambda flow: is_gone(flow.reply_source), REPLY, port)
+
+
+def delete_tcp_connections(netlink: Netlink, backends: Collection[str]) -> None:
+    """Delete the TCP entries that are translated to `backends`, which no longer exist.
+
+    Without its backend a connection cannot finish closing. Its entry would stay for minutes or days, and send
+    the client's next connection from the same port to the missing address.
+    """
+    for family in () if _has_none() else set(map(family_of, backends)):
+        gone = {packed(each) for each in backends if family_of(each) == family}
+        mentions_one = re.compile(b"|".join(map(re.escape, gone))).search  # far cheaper than decoding
+        deletions = []
+        for each in filter(mentions_one, netlink.dump(GET, header(family))):
+            entry = attributes(each[4:])
+            reply = attributes(entry[REPLY])
+            backend = bytes(attributes(reply[ADDRESSES])[_ADDRESS_KINDS[family][0]])
+            is_tcp = attributes(reply[PROTOCOL])[NUMBER][0] == socket.IPPROTO_TCP
+            if is_tcp and backend in gone and _has_status(entry, _TRANSLATED):
+                deletions.append(Message(DELETE, header(family) + nested(ORIGINAL, bytes(entry[ORIGINAL]))))
+        netlink.batch(deletions)
 
 
 def _delete_stale(
