@@ -179,4 +179,6 @@ def _blocked(
         fix += f" Either ESP or UDP port {ESP_IN_UDP_PORT} is enough."
     if types.TRANSPORT_GOSSIP in blocked and len(blocked) > 1:
         fix = f"Check that swarmnet-worker runs on {peer}: a stopped one looks the same. {fix}"
+    else:
+        fix += " If it is allowed, check whether the sender is overloaded."
     return Advice("paths", message, "problem", fix)

@@ -1,16 +1,18 @@
 """The blocks and path MTUs that the prober remembers for a tunnel that is created again."""
 
+import asyncio
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.dispatcher_pb2 import Assignment
 from swarmnet.core.network.conditions import subject_of
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths.path import TICK_S
-from swarmnet.core.network.paths.probe import headers
+from swarmnet.core.network.paths.probe import decode, headers
 from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.paths.prober import Prober
 from swarmnet.worker.network.report import NetworkReport, Report
@@ -26,9 +28,10 @@ class Worker:
     def __init__(self, file):
         self.reports = [[]]
         self.sockets = Mock(listen=AsyncMock(side_effect=frozenset), receive=list)
+        self.underlay_mtu = AsyncMock(return_value=1500)
         self.prober = Prober(
             self.sockets,
-            AsyncMock(return_value=1500),
+            self.underlay_mtu,
             file,
             may_fall_back=True,
             gossip_port=7946,
@@ -44,6 +47,7 @@ class Worker:
         self.prober.applied(desired, report, lambda: [Rumor("w2", "", 1, peer)])
         for _ in range(int(seconds / TICK_S)):
             await self.prober.tick()
+            await asyncio.sleep(0)
         return [subject_of(each) for each in self.reports[-1]]
 
 
@@ -111,3 +115,21 @@ async def test_starts_wait_a_bounded_time_for_a_tunnel_through_nat(tmp_path, pee
     for seconds, awaited in ((0, {"w2"}), (wait_s - 1, {"w2"}), (1, set())):
         await worker.run(seconds, peer, ("w2", "w3"), desired)
         assert worker.prober.opening_peers() == awaited
+
+
+async def test_probes_continue_while_the_data_path_is_busy(tmp_path):
+    worker, idle = Worker(tmp_path / "paths.json"), asyncio.Event()
+
+    async def read_when_idle(_address):
+        await idle.wait()
+        return 1400
+
+    await worker.run(1)
+    worker.underlay_mtu.side_effect = read_when_idle
+    for mtu in (1500, 1500, 1400):
+        if mtu == 1400:
+            idle.set()
+        worker.sockets.send.reset_mock()
+        await asyncio.wait_for(worker.run(10), TIMEOUT_S)
+        datagram = worker.sockets.send.call_args.args[1]
+        assert decode(datagram.removeprefix(headers(NETWORK.vni, DESIRED.node_index))).interface_mtu == mtu

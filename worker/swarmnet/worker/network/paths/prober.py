@@ -8,7 +8,7 @@ import pathlib
 import secrets
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -41,6 +41,7 @@ _NETWORKS_PER_TUNNEL: Final = 2
 """One carries the probes. The other is tried if they are lost, since the first may be broken on the peer."""
 _SOCKET_CHECK_TICKS: Final = 2
 _MTU_CHECK_TICKS: Final = 10
+_MTU_WAIT_S: Final = 0.05
 _OPENING_TICKS: Final = 30
 """The longest wait for a new tunnel through NAT. It covers the fallback, and the trial of a second port."""
 _MAX_PACKET_BYTES: Final = 65535
@@ -102,6 +103,7 @@ class Prober:
         )
         """The peer of each dead tunnel, and whether that is the encrypted one."""
         self._ticks = 0
+        self._mtu_reading: asyncio.Future[int | None] | None = None
         self._outdated = asyncio.Event()
 
     def dead_peers(self, *, encrypted: bool) -> frozenset[str]:
@@ -157,12 +159,17 @@ class Prober:
 
     async def run(self) -> None:
         """Probe until cancelled."""
-        with closing(self._sockets):
+        try:
             while True:
                 if not self._peers:
                     await self._outdated.wait()
                 await self.tick()
                 await asyncio.sleep(TICK_S)
+        finally:
+            if self._mtu_reading is not None:
+                self._mtu_reading.cancel()
+                self._mtu_reading = None
+            self._sockets.close()
 
     async def tick(self) -> None:
         """Read the probes that have arrived, send those that are due, and publish any changes."""
@@ -263,9 +270,7 @@ class Prober:
         self._outdated.clear()
         if outdated or self._ticks % _SOCKET_CHECK_TICKS == 0:
             self._listening = await self._sockets.listen(self._carriers)
-        if self._listening and (outdated or self._ticks % _MTU_CHECK_TICKS == 0):
-            with suppress(OSError):  # the reconciler reports it
-                self._mtu = min(await self._underlay_mtu(self._address) or self._mtu, _MAX_PACKET_BYTES)
+        await self._follow_mtu(is_due=outdated or self._ticks % _MTU_CHECK_TICKS == 0)
         if not (outdated or self._outdated.is_set()) and before == (self._mtu, self._listening):
             return False
         usable = self._listening & self._carriers.keys()
@@ -277,6 +282,19 @@ class Prober:
             senders.update(tunnel.senders())
         self._sockets.keep_senders(senders)
         return True
+
+    async def _follow_mtu(self, *, is_due: bool) -> None:
+        """Read the interface's MTU, but leave a late answer to a later tick.
+
+        The reading waits behind the data path's other work, and peers take a pause in the probes for a block.
+        """
+        if is_due and self._listening and self._mtu_reading is None:
+            self._mtu_reading = asyncio.ensure_future(self._underlay_mtu(self._address))
+            await asyncio.wait([self._mtu_reading], timeout=_MTU_WAIT_S if self._mtu else None)
+        if self._mtu_reading is not None and self._mtu_reading.done():
+            reading, self._mtu_reading = self._mtu_reading, None
+            with suppress(OSError):  # the reconciler reports it
+                self._mtu = min(reading.result() or self._mtu, _MAX_PACKET_BYTES)
 
     def _follow_peers(self) -> bool:
         """Advance each peer's record, and report whether a condition may have changed."""
