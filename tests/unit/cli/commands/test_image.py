@@ -16,6 +16,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import Image, ImageLoad, ImagesQuestion, NodeImages, PrunedImages
 from swarmnet.cli.commands.image import upload
+from swarmnet.core.errors import NotLeader
 
 
 @pytest.fixture
@@ -174,3 +175,25 @@ def test_rm_prints_warnings(host: Host) -> None:
     host.manager().answers["RemoveImage"] = [control.RemoveResponse(warnings=["needed"])]
     done = host.swarmnet("image", "rm", "web")
     assert (done.status, done.out, done.err) == (0, "web\n", "Warning: needed\n")
+
+
+@pytest.mark.parametrize(("election_s", "status"), [(8, 0), (20, 1)])
+def test_load_waits_a_limited_time_for_an_election(host, tmp_path, monkeypatch, election_s, status):
+    store, pauses = Store(), []
+    monkeypatch.setattr(upload, "time", SimpleNamespace(monotonic=pauses.__len__, sleep=pauses.append))
+    monkeypatch.setattr(upload, "TIMEOUT_S", 10)
+
+    def load(request):
+        if request.portion.offset and len(pauses) < election_s:
+            raise NotLeader("this manager is not the leader")
+        if request.portion.offset and len(pauses) < election_s + 8:
+            return control.LoadImageResponse(nodes=[{"node_id": "w1", "unheard": "no session"}])
+        taken = store.take(ImagesQuestion(portion=request.portion))
+        return control.LoadImageResponse(nodes=[{"node_id": "w1", "load": taken.load}])
+
+    node = types.Node(meta={"id": "w1"}, hostname="w1", role=types.ROLE_WORKER, state=types.NODE_STATE_READY)
+    nodes = control.ListNodesResponse(nodes=[{"node": node}])
+    host.manager().answers |= {"ListNodes": [nodes], "LoadImage": [load]}
+    (archive := tmp_path / "web.tar").write_bytes(bytes(range(256)) * 9000)
+    assert host.swarmnet("image", "load", "--all", str(archive)).status == status
+    assert (store.received == archive.read_bytes()) == (status == 0)

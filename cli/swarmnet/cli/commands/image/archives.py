@@ -7,7 +7,7 @@ import re
 import shlex
 import sys
 import tarfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
@@ -20,7 +20,7 @@ _SUFFIXES: Final = re.compile(r"(\.(tar|tgz|tzst|gz|zst|oci))+$", re.IGNORECASE)
 class Source(NamedTuple):
     """An open image archive. `size_bytes` is None if unknown; `origin` is the name for an unnamed image."""
 
-    chunks: Iterator[bytes]
+    chunks: Generator[bytes]
     size_bytes: int | None = None
     origin: str = ""
 
@@ -54,13 +54,13 @@ def open_source(name: str) -> Source:
     return Source(_read(file), os.fstat(file.fileno()).st_size or None, origin)
 
 
-def _read(file: BinaryIO) -> Iterator[bytes]:
+def _read(file: BinaryIO) -> Generator[bytes]:
     with file:
         while piece := file.read(CHUNK_BYTES):
             yield piece
 
 
-def _tar_stream(folder: Path, files: Iterable[Path]) -> Iterator[bytes]:
+def _tar_stream(folder: Path, files: Iterable[Path]) -> Generator[bytes]:
     """Yield a tar archive of the files, without writing it to disk."""
     for path in files:
         with path.open("rb") as file:
@@ -77,7 +77,7 @@ def _tar_stream(folder: Path, files: Iterable[Path]) -> Iterator[bytes]:
     yield bytes(2 * tarfile.BLOCKSIZE)
 
 
-def _rechunk(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _rechunk(pieces: Iterable[bytes]) -> Generator[bytes]:
     held = bytearray()
     for piece in pieces:
         held += piece

@@ -104,6 +104,8 @@ def _upload(loading: Upload, source: Source, *, hidden: bool) -> None:
                 bar.update(size, sent)
         except OSError as error:
             raise FailedPrecondition(f"cannot read the image archive: {error}", hint="Try again.") from error
+        finally:
+            source.chunks.close()
 
 
 def _target_nodes(session: Session, refs: Sequence[str]) -> dict[str, str]:

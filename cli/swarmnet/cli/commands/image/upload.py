@@ -10,9 +10,10 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1.control_pb2 import LoadImageRequest, NodeImageLoad
 from swarmnet.api.v1.images_pb2 import ImagePortion
 from swarmnet.cli.connection.manager import Manager
+from swarmnet.client.tries import TRANSIENT
 
 TIMEOUT_S: Final = 30.0
-"""Timeout for an unresponsive node, which may be reconnecting to another manager."""
+"""Timeout for an unresponsive node, which may be reconnecting to another manager, and for an election."""
 PAUSE_S: Final = 1.0
 _CALL_S: Final = 120.0
 
@@ -54,8 +55,18 @@ class Upload:
     def _deliver(self) -> None:
         """Send the current chunk until every node has received it, failed or timed out."""
         waiting = dict.fromkeys(self._remaining, time.monotonic() + TIMEOUT_S)
+        gives_up_at = None
         while waiting:
-            answers = self._send(self._portion, sorted(waiting))
+            try:
+                answers = self._send(self._portion, sorted(waiting))
+            except TRANSIENT:  # such as an election; repeating a chunk is harmless
+                gives_up_at = gives_up_at or time.monotonic() + TIMEOUT_S
+                if time.monotonic() > gives_up_at:
+                    raise
+                time.sleep(PAUSE_S)
+                waiting = dict.fromkeys(waiting, time.monotonic() + TIMEOUT_S)  # to find the new leader
+                continue
+            gives_up_at = None
             for answer in answers:
                 if answer.load.error or (answer.unheard and time.monotonic() > waiting[answer.node_id]):
                     self.failed[self._remaining.pop(answer.node_id)] = answer.load.error or answer.unheard
