@@ -84,6 +84,14 @@ def configure(form: str, level: str) -> None:
         )
     )
     logging.basicConfig(handlers=[handler], level=threshold, force=True)
+    logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Reject gRPC's traceback for an answer that it could not send because the caller had just given up."""
+    import grpc.aio  # late, so that logging alone does not load gRPC
+
+    return not (record.exc_info and isinstance(record.exc_info[1], grpc.aio.InternalError))
 
 
 def _renderer(form: str) -> Processor:

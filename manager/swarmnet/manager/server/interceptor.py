@@ -166,7 +166,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
             raise
 
     def _refusal(self, path: str, context: Context, error: Exception) -> Refusal:
-        if isinstance(error, grpc.aio.AbortError):
+        if isinstance(error, (grpc.aio.AbortError, grpc.aio.InternalError)):  # or the caller has given up
             raise error
         return refusal_of(self.report_error(path, error, context))
 
