@@ -304,7 +304,7 @@ async def _install_first(firewalls: Sequence[Firewall]) -> Firewall:
         else:
             return firewall
     raise NotSupportedHere(
-        f"cannot install the required firewall rules ({'; '.join(errors)})",
+        f"cannot install the firewall rules {firewalls[0].rules.name} ({'; '.join(errors)})",
         hint="Install nftables or iptables; the kernel needs nf_tables, or ip_tables with xt_policy, "
         "xt_conntrack, xt_mark and xt_MASQUERADE.",
     )

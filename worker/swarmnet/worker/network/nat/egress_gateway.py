@@ -178,7 +178,9 @@ class EgressGateway:
                 if current is None and rules is flows and new.name == "nftables":
                     await firewall.remove_from_iptables(rules)
             except (OSError, NotSupportedHere, firewall.CommandFailed) as error:
-                log.warning(risk, reason=str(error))
+                # The hint is for a host without any firewall, but this one's works.
+                why = error.message if isinstance(error, NotSupportedHere) else error
+                log.warning(risk, reason=f"traffic flows without these optional rules: {why}")
 
     def _quota_rules(self, flows: RuleSet, size: int) -> Iterator[tuple[RuleSet, str]]:
         """Yield each rule set with the risk of lacking it. The caller installs one before taking the next."""
