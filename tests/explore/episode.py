@@ -192,6 +192,7 @@ class Episode:
                 applied,
                 waits,
                 inherited,
+                evidence.observer.take_load(),
             )
         )
         self._release_namespaces()

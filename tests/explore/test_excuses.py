@@ -13,7 +13,7 @@ from tests.explore import plan as plans
 from tests.explore.driver import prober
 from tests.explore.model import shares
 from tests.explore.model.causes import Change, Life, Step
-from tests.explore.model.excuses import TABLE
+from tests.explore.model.excuses import TABLE, Pace
 from tests.explore.model.history import Round, mtu_range
 from tests.explore.model.judge import Judge, Reading, Result, unreported_losses
 from tests.explore.model.names import Reply, all_lookups
@@ -123,6 +123,11 @@ def test_bounds_grow_with_the_labs_slowness():
     assert [accepts(round_of(CUT, heartbeat_s=10), VIRTUAL, at) for at in (29, 31)] == [True, False]
 
 
+def test_only_an_overloaded_machine_stretches_a_bound():
+    cases = (4, 21), (8, 21), (8, 25)
+    assert [accepts(round_of(CUT, load=load), VIRTUAL, at) for load, at in cases] == [False, True, False]
+
+
 def test_denied_traffic_may_pass_only_until_node_wait_returns():
     round_ = round_of(f"service update sa --allow-from-rm=sb; {CUT}", confirmations=[(9, 11), (12, 14)])
     assert [accepts(round_, ON_W1, at, "a1 80 10.0.0.3") for at in (13, 15)] == [True, False]
@@ -201,7 +206,7 @@ def test_a_second_dip_only_doubles_the_wait_for_the_mtu():
 )
 def test_status_must_show_a_loss_that_lasts(read_at, is_green, reply, found):
     rulings = [connect(round_of(CUT), ON_W1, at, reply) for at in (15, 45)]
-    assert len(list(unreported_losses(rulings, [Reading(read_at, read_at + 1, is_green)], 1))) == found
+    assert len(list(unreported_losses(rulings, [Reading(read_at, read_at + 1, is_green)], Pace()))) == found
 
 
 def test_the_share_counts_answered_probes_inside_an_excuse_too():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import threading
 import time
 from collections import defaultdict
@@ -44,6 +45,7 @@ class Observer:
         """The node of each address in use. A virtual IP has none."""
         self._vacancies: defaultdict[str, list[Vacancy]] = defaultdict(list)
         self._polled_at = 0.0
+        self._load = 0.0
         self._lock = threading.Lock()
         self._lives: dict[str, Life] = {}
         """The tasks as the managers report them."""
@@ -77,13 +79,18 @@ class Observer:
             lives[id_] = replace(life, **times)
         return lives
 
+    def take_load(self) -> float:
+        """Return the highest load average for each CPU since the last call."""
+        load, self._load = self._load, 0.0
+        return load / os.cpu_count()
+
     def _watch_processes(self) -> None:
         alive, seen_at = set(), 0.0
         while True:
             began, now = time.monotonic(), {each.task for each in self._swarm.journal.alive()}
             times = seen_at - self._swarm.limit_s(_EXIT_S), time.monotonic()
             self._exits.update(dict.fromkeys(alive - now, times))
-            alive, seen_at = now, began
+            alive, seen_at, self._load = now, began, max(self._load, os.getloadavg()[0])
             time.sleep(self._swarm.limit_s(0.1))
 
     def _follow(self, tasks: dict[str, types.Task]) -> None:

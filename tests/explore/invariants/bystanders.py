@@ -41,12 +41,12 @@ def lasting_losses_show_in_status(evidence: Evidence) -> Iterator[str]:
     readings = [each for each in evidence.watcher.readings if each.asked > evidence.round.steps[0].began]
     evidence.counts.update(f"status {'green' if e.is_green else 'red'} during faults" for e in readings)
     rulings = [(probe.result(), ruling) for probe, ruling in evidence.rulings().items()]
-    return unreported_losses(rulings, readings, evidence.round.model.setup.slowness)
+    return unreported_losses(rulings, readings, evidence.round.pace)
 
 
 def ended_endpoints_stay_gone(evidence: Evidence) -> Iterator[str]:
     """No answer has an address that has been free for a while, unless a fault delays that news."""
-    round_, news_s = evidence.round, evidence.swarm.limit_s(NEWS_S)
+    round_, news_s = evidence.round, evidence.round.pace.limit_s(NEWS_S)
     for probe in evidence.traffic.finish():
         is_live = isinstance(probe.target, Lookup) and round_.survived(probe.target.source)
         for address in probe.reply or () if is_live else ():

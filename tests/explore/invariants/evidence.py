@@ -53,6 +53,7 @@ class Evidence:
     def rulings(self) -> dict[Probe, Ruling]:
         """Return the ruling on each probe that was sent during the round."""
         if self._rulings[0] is not self.traffic:
+            self.counts["rounds with bounds stretched by load"] += self.round.pace.overload > 0
             judge = Judge(self.round)
             probes = (each for each in self.traffic.finish() if each.sent_at < self.round.applied)
             self._rulings = self.traffic, {each: judge.rule(each.result()) for each in probes}

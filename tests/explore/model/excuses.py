@@ -1,7 +1,7 @@
 """The table of excuses: for each cause, what may fail, on which paths, and for how long.
 
 An excuse opens when its cause begins. Whatever has no row, such as a small delay, excuses nothing.
-All seconds are multiplied by `Setup.slowness`.
+`Pace` scales all seconds.
 """
 
 from __future__ import annotations
@@ -21,6 +21,18 @@ NEWS_S: Final = 4.0
 APPLIED: Final = None
 """In place of seconds: until the check's `node wait` returns."""
 BEFOREHAND: Final = -inf
+
+
+class Pace(NamedTuple):
+    slowness: float = 1.0
+    overload: float = 0.0
+    """By how many times its length the daemons' work is late, because other programs take the CPUs."""
+
+    def limit_s(self, seconds: float) -> float:
+        """Scale a bound. Overload stretches only the work in it, and not the timers."""
+        if seconds == BEFOREHAND:  # docs/performance.md does not promise that of an overloaded machine
+            return NEWS_S * self.overload or BEFOREHAND
+        return seconds * self.slowness + min(seconds, NEWS_S) * self.overload
 
 
 class Harm(Flag):
@@ -291,9 +303,9 @@ class Excuse:
         return self.cause.began <= finished and sent <= self.until and self.row.scope(self.cause, path)
 
 
-def opened_by(causes: Iterable[Cause], applied: float, slowness: float) -> Iterator[Excuse]:
+def opened_by(causes: Iterable[Cause], applied: float, pace: Pace) -> Iterator[Excuse]:
     causes = list(causes)
     for row in TABLE:
         for cause in (each for each in causes if each.what in row.causes and row.when(each)):
             ended = min(cause.in_force if row.is_bypassed else cause.ended, applied)
-            yield Excuse(row, cause, applied if row.after_s is APPLIED else ended + row.after_s * slowness)
+            yield Excuse(row, cause, applied if row.after_s is APPLIED else ended + pace.limit_s(row.after_s))

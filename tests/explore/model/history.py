@@ -12,7 +12,7 @@ from typing import Final
 
 from tests.explore.model import causes
 from tests.explore.model.causes import Cause, Change, Life, Step
-from tests.explore.model.excuses import Excuse, Harm, Path, opened_by
+from tests.explore.model.excuses import Excuse, Harm, Pace, Path, opened_by
 from tests.explore.model.state import (
     ATTACHED,
     DOCKER_CONTAINERS,
@@ -27,6 +27,7 @@ from tests.explore.model.state import (
 UNDERLAY_MTU: Final = 1500
 _MTU_RISE_S: Final = 120.0
 _LONGEST_MTU_RISE_S: Final = 960.0
+_BEARABLE_LOAD: Final = 4.0
 _RECONNECT_S: Final = 2.0
 _ANNOUNCED_RESTART_S: Final = 105.0
 
@@ -56,6 +57,13 @@ class Round:
     """When each earlier `node wait` began and returned."""
     inherited: Sequence[Excuse] = ()
     """The excuses that outlast the earlier check."""
+    load: float = 0.0
+    """The machine's highest load average for each CPU."""
+
+    @property
+    def pace(self) -> Pace:
+        slowness = self.model.setup.slowness
+        return Pace(slowness, max(self.load / _BEARABLE_LOAD - slowness, 0))
 
     @property
     def model(self) -> Model:
@@ -87,13 +95,13 @@ class Round:
     @cached_property
     def _of_steps(self) -> list[Excuse]:
         found = (*causes.of_faults(self.steps), *causes.of_commands(self.steps))
-        return list(opened_by(found, self.applied, self.model.setup.slowness))
+        return list(opened_by(found, self.applied, self.pace))
 
     @cached_property
     def excuses(self) -> list[Excuse]:
         found = [one for each in self.lives.values() for one in causes.of_task(self.steps, each)]
         found += [one for each in self.down for one in self._consequences(each)]
-        return [*opened_by(found, self.applied, self.model.setup.slowness), *self._of_steps, *self.inherited]
+        return [*opened_by(found, self.applied, self.pace), *self._of_steps, *self.inherited]
 
     def excuses_on(self, harm: Harm, path: Path) -> list[Excuse]:
         return [each for each in self.excuses if each.covers(path) and each.row.harm & harm]
@@ -101,7 +109,7 @@ class Round:
     def aftermath(self) -> Round:
         """Return the time after `node wait` as a round without steps. That command confirms all starts."""
         lasting = [e for e in self.excuses if e.until > self.applied and e.row.harm != Harm.HIDDEN]
-        return Round(self.steps[-1:], self.after, self.after, inherited=lasting)
+        return Round(self.steps[-1:], self.after, self.after, inherited=lasting, load=self.load)
 
     def _consequences(self, host: str) -> Iterator[Cause]:
         """Yield what follows when a worker is marked down."""

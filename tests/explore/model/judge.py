@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from tests.explore.model.access import Verdict
 from tests.explore.model.causes import Life
-from tests.explore.model.excuses import NEWS_S, Excuse, Harm, Path
+from tests.explore.model.excuses import NEWS_S, Excuse, Harm, Pace, Path
 from tests.explore.model.history import Round, process_on
 from tests.explore.model.names import Answer, Lookup, has_failed
 from tests.explore.model.routes import Route, ToPort
@@ -44,7 +44,7 @@ class Reading(NamedTuple):
 class Judge:
     def __init__(self, round_: Round) -> None:
         self._round = round_
-        self._slowness = round_.model.setup.slowness
+        self._limit_s = round_.pace.limit_s
         self._on = cache(round_.excuses_on)
         self._verdicts = cache(lambda route: [route.outcomes([each]).pop() for each in round_.models])
         self._bases = cache(lambda lookup: [lookup.basis(each) for each in round_.models])
@@ -127,7 +127,7 @@ class Judge:
         losses = self.open(Harm.LOSS, path, result)
         if losses and self.open(Harm.FROZEN, path, result):
             return losses
-        return [e for e in losses if result.sent <= e.cause.in_force + e.row.avoided_s * self._slowness]
+        return [e for e in losses if result.sent <= e.cause.in_force + self._limit_s(e.row.avoided_s)]
 
     def _lookup(self, result: Result) -> Ruling:
         lookup, round_, reply = result.target, self._round, result.reply
@@ -185,14 +185,14 @@ class Judge:
         if self._unavoided(path, result) or self._late_news(path, result):
             return False
         return any(
-            each.cause.in_force + max(each.row.avoided_s, NEWS_S) * self._slowness < result.sent
+            each.cause.in_force + self._limit_s(max(each.row.avoided_s, NEWS_S)) < result.sent
             and result.finished < each.cause.ending
             for each in self.open(Harm.LOSS, path, result)
         )
 
 
 def unreported_losses(
-    rulings: Sequence[tuple[Result, Ruling]], readings: Sequence[Reading], slowness: float
+    rulings: Sequence[tuple[Result, Ruling]], readings: Sequence[Reading], pace: Pace
 ) -> Iterator[str]:
     """Yield each fault that had lost probes for longer than `status` may take, while that was green."""
     losses: dict[Excuse, list[Result]] = {}
@@ -204,7 +204,7 @@ def unreported_losses(
                     losses.setdefault(excuse, []).append(result)
     for excuse, lost in losses.items():
         cause, last = excuse.cause, max(lost, key=lambda each: each.sent)
-        due, until = cause.in_force + excuse.row.shown_s * slowness, min(cause.ending, last.sent)
+        due, until = cause.in_force + pace.limit_s(excuse.row.shown_s), min(cause.ending, last.sent)
         if green := [
             each for each in readings if each.is_green and due < each.asked <= each.answered < until
         ]:
