@@ -156,6 +156,8 @@ def test_only_a_timed_row_outlasts_node_wait():
         (CUT, "sc", [], "NXDOMAIN", [9, 13, 30]),
         (CUT, "sc", [], "NOERROR", []),
         (CUT, "sc", [], "SERVFAIL", []),
+        ("service rm sa", "sa", [], "NXDOMAIN", [13, 30]),
+        ("service rm sa", "sa", [], "SERVFAIL", []),
     ],
 )
 def test_names_lose_the_dead_and_keep_the_rest(lines, name, addresses, code, accepted):

@@ -86,7 +86,10 @@ class Judge:
         servers = self._servers(route.service, result) or list(map(self._round.life, route.servers))
         paths = [self.path(route, each) for each in servers]
         answerer, port = result.reply.split()[:2] if result.reply else ("", "")
-        if answerer and all(each.id != answerer for each in servers):  # it may have an ended one's address
+        known = {each.id for each in servers}
+        if verdicts == {Verdict.DENIED} and servers:  # a successor has the same rules
+            known.update(each.id for each in self._round.lives_of(servers[0].owner))
+        if answerer and answerer not in known:  # it may have an ended one's address
             ended = [one for each in paths for one in self.open(Harm.RESET, each, result)]
             return Ruling("" if ended else f"{answerer} answers", ended)
         if verdicts == {Verdict.DENIED}:
@@ -132,7 +135,9 @@ class Judge:
     def _lookup(self, result: Result) -> Ruling:
         lookup, round_, reply = result.target, self._round, result.reply
         client, bases = round_.life(lookup.source), self._bases(lookup)[: self._begun(result)]
-        if any(each != bases[0] for each in bases):
+        has_changed = any(each != bases[0] for each in bases)
+        # Whatever a changed name means, it has a reply, unless the client's own networks have changed.
+        if has_changed and (not has_failed(reply) or any(each[0] != bases[0][0] for each in bases)):
             return self._unconfirmed(result)
         if cut_off := self.open(Harm.HIDDEN, Path(client, process_on(client.host)), result):
             return Ruling(excuses=cut_off)
@@ -143,7 +148,9 @@ class Judge:
         ]
         rulings = [self._answer(each, paths, result) for each in lookup.answers]
         ruling = min(rulings, key=lambda each: bool(each.mistake))
-        is_forwarded = lookup.label == OUTSIDE_NAME or not all(lookup.answers) or ruling.excuses
+        is_forwarded = (
+            lookup.label == OUTSIDE_NAME or not all(lookup.answers) or ruling.excuses or has_changed
+        )
         resolver = Path(client, process_on(OUTSIDE if is_forwarded else client.host))
         if has_failed(reply):
             excuses = self.open(Harm.DNS_WAITS if result.timed_out else Harm.DNS_FAILS, resolver, result)
