@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -66,7 +67,7 @@ async def _join_all(lab: Lab, managers: Sequence[Host], workers: Sequence[Host])
     tokens = await join_tokens(lab, managers[0])
     address = hostport.join(managers[0].address, BOOTSTRAP_PORT)  # the private one, if it has two
     for host in managers[1:]:
-        await join_host(lab, host, tokens.manager, address)
+        await join_host(lab, host, tokens.manager, address, managers[0])
     turn = asyncio.Semaphore(_MAX_CONCURRENT_JOINS)
     await asyncio.gather(*(_join_in_turn(turn, lab, host, tokens.worker, address) for host in workers))
     shared = len({host.name for host in managers} & {host.name for host in workers})
@@ -94,11 +95,27 @@ async def init(lab: Lab, host: Host) -> None:
     await _enter_swarm(lab, host, lambda local: local.Init(request, timeout=READY_TIMEOUT_S), "make a swarm")
 
 
-async def join_host(lab: Lab, host: Host, token: str, address: str) -> None:
-    request = local_pb2.JoinRequest(token=token, addresses=[address])
-    await _enter_swarm(
-        lab, host, lambda local: local.Join(request, timeout=READY_TIMEOUT_S), "join the swarm"
-    )
+async def join_host(lab: Lab, host: Host, token: str, address: str, manager: Host | None = None) -> None:
+    """Join the host's daemon. Through `manager`, remove the nodes that failed attempts leave behind."""
+    request, attempts = local_pb2.JoinRequest(token=token, addresses=[address]), itertools.count()
+
+    async def join(local: LocalAsyncStub) -> object:
+        if next(attempts) and manager is not None:
+            await _remove_nodes_of(lab, host, manager)
+        return await local.Join(request, timeout=READY_TIMEOUT_S)
+
+    await _enter_swarm(lab, host, join, "join the swarm")
+
+
+async def _remove_nodes_of(lab: Lab, host: Host, manager: Host) -> None:
+    """Remove the node of a join that was committed after its timeout. It would keep the host's name."""
+    role = types_pb2.ROLE_MANAGER if host.kind == "manager" else types_pb2.ROLE_WORKER
+    async with _channel(lab, manager) as channel:
+        control = ControlStub(channel)
+        for each in (await control.ListNodes(control_pb2.ListNodesRequest(), timeout=30)).nodes:
+            if (each.node.hostname, each.node.role) == (host.name, role):
+                request = control_pb2.RemoveNodeRequest(ref=each.node.meta.id, force=True)
+                await control.RemoveNode(request, timeout=30)
 
 
 async def _enter_swarm(
@@ -127,7 +144,7 @@ async def join_tokens(lab: Lab, host: Host) -> control_pb2.GetJoinTokensResponse
 
 async def _join_in_turn(limit: asyncio.Semaphore, lab: Lab, host: Host, token: str, address: str) -> None:
     async with limit:
-        await join_host(lab, host, token, address)
+        await join_host(lab, host, token, address, lab.of_kind("manager")[0])
 
 
 async def wait_until_ready(lab: Lab, host: Host, count: int, shared: int = 0) -> None:

@@ -51,7 +51,7 @@ class Slow(LocalServicer, ControlServicer):
         return answer
 
 
-def _form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Slow) -> None:
+def _form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Slow, *, join: bool = False) -> None:
     monkeypatch.setattr(instance, "HOSTS", tmp_path)
     lab = Lab(
         tmp_path,
@@ -70,6 +70,9 @@ def _form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Slow) -> Non
         server.add_insecure_port(f"unix://{socket}")
         await server.start()
         try:
+            if join:
+                await cluster.join_host(lab, lab.host("m1"), "token", "address", lab.host("m1"))
+                return
             await cluster.init(lab, lab.host("m1"))
             assert (await cluster.join_tokens(lab, lab.host("m1"))).worker == "token"
             await cluster.wait_until_ready(lab, lab.host("m1"), 1)
@@ -95,3 +98,26 @@ def test_unanswered_requests_are_retried(
 def test_permanent_error_is_not_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(PermissionDenied):
         _form(tmp_path, monkeypatch, Slow(PermissionDenied("no")))
+
+
+def test_node_of_a_join_that_committed_late_is_removed_before_the_next(tmp_path, monkeypatch):
+    nodes = {"other host": ("m2", types_pb2.ROLE_MANAGER), "other role": ("m1", types_pb2.ROLE_WORKER)}
+
+    class Late(Slow):
+        async def Join(self, request, context):
+            nodes[f"beside {len(nodes)}"] = "m1", types_pb2.ROLE_MANAGER
+            await self._lose_first("join", context)
+            return local_pb2.JoinResponse()
+
+        async def ListNodes(self, request, context):
+            listed = (types_pb2.Node(meta={"id": i}, hostname=h, role=r) for i, (h, r) in nodes.items())
+            return control_pb2.ListNodesResponse(nodes=[{"node": each} for each in listed])
+
+        async def RemoveNode(self, request, context):
+            await self._lose_first("remove", context)
+            del nodes[request.ref]
+            return control_pb2.RemoveNodeResponse()
+
+    _form(tmp_path, monkeypatch, manager := Late(OutcomeUnknown("late")), join=True)
+    assert manager.requests == ["join", "remove", "remove", "join"]
+    assert list(nodes) == ["other host", "other role", "beside 2"]
