@@ -40,7 +40,6 @@ def _install(fault: dict[str, str], copy: Path) -> Path:
     (copy / "out").symlink_to(_ROOT / "out")  # it has the previous release
     sync = [Path(sys.executable).with_name("uv"), "sync", "--frozen", "--quiet", "--compile-bytecode"]
     subprocess.run([*sync, "--python=/usr/bin/python3"], cwd=copy, check=True)
-    (copy / ".venv/bin/uv").symlink_to(sync[0])
     python = copy / ".venv/bin/python"
     subprocess.run([python, "-m", "compileall", "-q", *copy.glob("*/swarmnet")], check=True)
     return python
