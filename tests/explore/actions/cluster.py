@@ -62,7 +62,7 @@ class Settle(Action):
 class Promote(Action):
     """`node promote HOST` makes a worker a manager. Its tasks first move as in a drain."""
 
-    verb, weight, feature = "node promote", 1, "roles"
+    verb, weight, feature = "node promote", 10, "roles"  # most states refuse it
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         host = dice.pick(model.setup.remote_workers)
@@ -142,7 +142,7 @@ class Restore(Action):
     The host restores the backup and accepts the workers. The other managers join it.
     """
 
-    verb, weight, feature, needs_manager = "swarm restore", 1.2, "restores", False
+    verb, weight, feature, needs_manager = "swarm restore", 3.5, "restores", False
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         yield from (BackUp.verb, *_draw_edits(dice, model, dice.randint(1, 3)), "settle", "managers away")
