@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 import structlog
 from google.protobuf.message import Message
 
-from swarmnet.core.errors import NotLeader
+from swarmnet.core.errors import NoLeader, NotLeader, OutcomeUnknown
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.moment import Moment
 from swarmnet.core.store.state import Object, Transaction
@@ -108,8 +108,11 @@ class Loop:
                 except NotLeader:
                     log.info("control loop ended", loop=self.name, reason="another manager leads")
                     return
-                except Exception:
-                    log.exception("control loop pass failed", loop=self.name, retry_in_s=pause_s)
+                except Exception as error:
+                    if isinstance(error, OutcomeUnknown | NoLeader):  # as after a stall of this host
+                        log.warning("control loop waits for the quorum", loop=self.name, retry_in_s=pause_s)
+                    else:
+                        log.exception("control loop pass failed", loop=self.name, retry_in_s=pause_s)
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
                     continue

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 import pytest
+from structlog.testing import capture_logs
 from tests.timeouts import NEVER_S, TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
@@ -325,3 +326,11 @@ async def test_stepping_down_stops_all_loops_and_sessions(swarm: Swarm) -> None:
         await asyncio.sleep(0)
     assert swarm.store.state.index == index + 1
     assert len(asyncio.all_tasks()) < before
+
+
+async def test_slow_consensus_is_a_warning_and_only_a_bug_is_an_error() -> None:
+    passes = Passes()
+    passes.errors = [OutcomeUnknown("late"), NoLeader("none"), KeyError("bug"), NotLeader("deposed")]
+    with capture_logs() as logs:
+        await asyncio.wait_for(Loop("test", make_store()[0], KINDS, passes.plan).run(), TIMEOUT_S)
+    assert [each["log_level"] for each in logs if "retry_in_s" in each] == ["warning", "warning", "error"]
