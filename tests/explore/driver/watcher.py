@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Final
 
 from tests.explore.driver.swarm import Swarm
+from tests.explore.model.excuses import TABLE
 from tests.explore.model.judge import Reading
 from tests.explore.model.state import Model
 
-_STATUS_S: Final = 3.0
+_STATUS_S: Final = 1.0
+_FIRST_STATUS_S: Final = min(each.shown_s for each in TABLE)
 _POLL_S: Final = 0.1
 
 
@@ -27,11 +29,12 @@ class Watcher:
             threading.Thread(target=each, daemon=True).start()
 
     def _read_status(self) -> None:
+        due = {}
         while True:
-            earlier = set(self._swarm.model.faults)
             time.sleep(self._swarm.limit_s(_STATUS_S))
-            model = self._swarm.model
-            if earlier.intersection(model.faults) and model.serving_manager():
+            model, now = self._swarm.model, time.monotonic()
+            due = {each: due.get(each, now + _FIRST_STATUS_S) for each in model.faults}
+            if any(each <= now for each in due.values()) and model.serving_manager():
                 self.readings.append(self._run(model, "status"))
 
     def _confirm_rules(self) -> None:
