@@ -100,6 +100,10 @@ def in_rekeyed_tunnel(cause: Cause, path: Path) -> bool:
     return path.overlay == cause.subject and in_tunnel(cause, path)
 
 
+def to_other_host(_cause: Cause, path: Path) -> bool:
+    return path.balancer != path.server.host
+
+
 def in_encrypted_tunnel(_cause: Cause, path: Path) -> bool:
     return path.encrypted and path.balancer != path.server.host
 
@@ -242,7 +246,9 @@ TABLE: Final = (
     Row("worker away", _AWAY, Harm.SILENCE, balanced_on_host, 0, _DETECTION, of_worker),
     Row("manager away", (*_AWAY, Kind.OFF, Kind.CUT, Kind.IMPAIRED), Harm.LAG, to_new_task, APPLIED,
         "policy-reference.md#guarantees-and-limits", hinders_manager),
-    Row("keys restored", (Change.COMMAND,), Harm.LOSS | Harm.DEMOTED, in_encrypted_tunnel, APPLIED,
+    Row("gossip key restored", (Change.COMMAND,), Harm.DEMOTED | Harm.LAG, to_other_host, APPLIED,
+        "recovery.md#restore", verb("swarm restore")),
+    Row("keys restored", (Change.COMMAND,), Harm.LOSS, in_encrypted_tunnel, APPLIED,
         "recovery.md#restore", verb("swarm restore")),
     Row("engine down", (Change.ENGINE_DOWN,), Harm.LOSS | _NO_DNS, through_engine, APPLIED, "docker.md"),
 
