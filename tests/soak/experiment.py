@@ -2,8 +2,9 @@
 
     python -m tests.soak.experiment FOLDER SECONDS SEED SETUP [--light]      (run.py creates the lab)
 
-The cycle runs twice. The first one sets the baseline: one-time allocations have happened and bounded
-tables are full. Logs to standard error, and writes the figures, plans and failures to FOLDER.
+The first cycle sets the baseline: one-time allocations have happened and the managers' histories are full.
+A short run has one more cycle. A long run has four, and also judges the slope of memory and disk usage.
+Logs to standard error, and writes the figures, plans and failures to FOLDER.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from tests.explore import plan as plans
 from tests.explore.driver.failure import Failure
 from tests.explore.episode import Episode, save_state
 from tests.explore.model.state import Setup
-from tests.soak import figures, footprint, history
+from tests.soak import figures, footprint, history, trend
 from tests.soak.fixed_plans import OPENING, closing
-from tests.soak.footprint import DESCRIPTORS, MEMORY, PROCESSES, STATE, SURPLUS, Footprint
+from tests.soak.footprint import DESCRIPTORS, PROCESSES, SURPLUS, Footprint
 from tests.soak.load import Actor, Clients, Objects, acting, manager_sockets
 from tests.soak.viewers import Viewers
 
@@ -34,8 +35,11 @@ from swarmnet.lab import Lab
 
 FIGURES: Final = "figures.jsonl"
 REPORTS: Final = "faults.txt"
-LONG_S: Final = 1200.0
+LONG_S: Final = 600.0
 """The shortest run in which a leak can be distinguished from bounded tables filling up."""
+_CYCLES: Final = ("first", "second", "third", "fourth", "fifth")
+_TRIM_S: Final = 65.0
+"""More than the period at which daemons return free memory, which moves a worker's size by over 3 MiB."""
 _ROUND_S: Final = 6.0
 """Less than the average round takes, so that a plan outlasts its cycle."""
 _FILLING_S: Final = 3600.0
@@ -65,7 +69,7 @@ class Experiment:
         self._long = False
         self.ok = True
 
-    def figure(self, case: str, count: int, target: int | None = None, unit: str = "times") -> None:
+    def figure(self, case: str, count: float, target: float | None = None, unit: str = "times") -> None:
         record = line("soak", case, unit, [count], target)
         self.ok = self.ok and '"ok": false' not in record
         with (self._folder / FIGURES).open("a") as file:
@@ -73,12 +77,20 @@ class Experiment:
 
     def run(self, seconds: float) -> None:
         self._long = seconds >= LONG_S and not self._light
-        first_s = seconds / (2 if self._long else 4)
+        cycles = len(_CYCLES) if self._long else 2
+        first_s = seconds / 4
         filling = history.begin(manager_sockets(self._lab)) if self._long else None
         if self._cycle(1, first_s, OPENING, filling):
+            sizes = [self._measure_sizes(1)]
             before = self._measure_when_settled({})
-            if self._cycle(2, seconds - first_s):
+            for number in range(2, cycles + 1):
+                if not self._cycle(number, (seconds - first_s) / (cycles - 1)):
+                    break
+                sizes.append(self._measure_sizes(number))
+            else:
                 self._compare(before, self._measure_when_settled(before))
+                if self._long:
+                    self._judge_slopes(sizes)
         self._report()
 
     def _cycle(
@@ -90,7 +102,7 @@ class Experiment:
     ) -> bool:
         """Follow a new plan for that long, and remove everything. Return False if the explorer fails."""
         rounds = 1 + int((seconds + _FILLING_S * bool(filling)) / _ROUND_S)
-        plan = plans.draw(2 * self._seed + number, self._setup, rounds, opening)
+        plan = plans.draw(len(_CYCLES) * self._seed + number, self._setup, rounds, opening)
 
         def lines() -> Iterator[str]:
             until = time.monotonic() + seconds
@@ -149,31 +161,40 @@ class Experiment:
 
     def _measure_when_settled(self, before: Footprint) -> Footprint:
         """Return the usage once it is back to `before` (or stable, without a baseline), or on timeout."""
-        until, last = time.monotonic() + _SETTLE_TIMEOUT_S, footprint.measure(self._lab, self._servers)
+        until, last = time.monotonic() + _SETTLE_TIMEOUT_S, footprint.measure(self._lab)
         while time.monotonic() < until:
             time.sleep(_POLL_S)
-            now = footprint.measure(self._lab, self._servers)
-            if now == last if not before else not self._grown(before, now):
+            now = footprint.measure(self._lab)
+            if now == last if not before else not footprint.grown(before, now):
                 return now
             last = now
         return last
 
-    def _grown(self, before: Footprint, after: Footprint) -> Footprint:
-        growth = footprint.grown(before, after)
-        fills = () if self._long else (MEMORY, STATE)
-        return {(host, what): now for (host, what), now in growth.items() if what not in fills}
+    def _measure_sizes(self, cycle: int) -> Footprint:
+        """Return the smallest sizes of the idle swarm, in KiB."""
+        until = time.monotonic() + _TRIM_S
+        samples = [footprint.sizes_kib(self._lab, self._servers)]
+        while self._long and time.monotonic() < until:
+            time.sleep(_POLL_S)
+            samples.append(footprint.sizes_kib(self._lab, self._servers))
+        sizes = {key: min(each[key] for each in samples) for key in samples[0]}
+        for (host, what), kib in sizes.items():
+            self.figure(f"{what} of {host} after the {_CYCLES[cycle - 1]} cycle", kib / 1024, unit="MiB")
+        return sizes
+
+    def _judge_slopes(self, sizes: list[Footprint]) -> None:
+        for host, what in sizes[0]:
+            samples = [each[host, what] for each in sizes]
+            slope, allowed = trend.slope(samples), trend.allowed_slope(samples)
+            self.figure(f"growth of the {what} of {host}", slope, allowed, "KiB per cycle")
+            if slope > allowed:
+                self._failures.append(
+                    Failure(figures.GROWN, f"{host}: {what} after each cycle: {samples} KiB")
+                )
 
     def _compare(self, before: Footprint, after: Footprint) -> None:
-        for cycle, usage in (("first", before), ("second", after)):
-            for (host, what), mib in usage.items():
-                if what == MEMORY:
-                    self.figure(f"memory of {host} after the {cycle} cycle", mib, unit="MiB")
-        left = self._grown(before, after)
         for (host, what), now in footprint.grown(before, after).items():
             text = f"{host}: {what}: {before.get((host, what), 0)}, now {now}"
-            if (host, what) not in left:
-                self._announce(text)
-                continue
             if what in (DESCRIPTORS, SURPLUS):
                 text += f"\n{footprint.connections(self._lab, host)}"
             if what == PROCESSES:

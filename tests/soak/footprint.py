@@ -23,7 +23,6 @@ _LINKS: Final = (
     "ip -o link; ip -o -4 route show table all; ip -o -6 route show table all; ip -o neigh show nud permanent"
 )
 _MAX_COMMAND_LENGTH: Final = 150
-_MIB: Final = 1 << 20
 THREADS: Final = "threads"
 UDP_SOCKETS: Final = "UDP sockets"
 POOLS: Final = {THREADS: 8, UDP_SOCKETS: 32}
@@ -32,25 +31,27 @@ PROCESSES: Final = "processes"
 DESCRIPTORS: Final = "descriptors"
 SURPLUS: Final = "surplus connections to managers"
 """A worker needs one connection for its session, and a follower needs one to the leader."""
-MEMORY: Final = "memory, MiB"
-STATE: Final = "state on disk, MiB"
+MEMORY: Final = "memory"
+STATE: Final = "state on disk"
 
 
-def measure(lab: Lab, servers: Mapping[str, int]) -> Footprint:
-    """Measure every host, the `servers` (PIDs by name) and the whole lab. Must be called inside the lab.
+def measure(lab: Lab) -> Footprint:
+    """Count the objects of every host and of the whole lab. Must be called inside the lab."""
+    hosts = (*lab.of_kind("manager"), *lab.of_kind("worker"))
+    counts = {(host.name, resource): count for host in hosts for resource, count in _of_host(lab, host)}
+    return counts | {("lab", resource): count for resource, count in _of_lab()}
 
-    Memory is measured only on the last manager and the last worker, which are never killed (Setup.spared),
-    because a daemon's memory grows for about ten minutes after it starts while its tables fill.
+
+def sizes_kib(lab: Lab, servers: Mapping[str, int]) -> Footprint:
+    """Measure the managers' disk usage, and the memory of two daemons and the `servers` (PIDs by name).
+
+    Those daemons are the last manager and the last worker, which are never killed (Setup.spared).
     """
-    footprint: dict[tuple[str, str], int] = {}
-    for hosts in (lab.of_kind("manager"), lab.of_kind("worker")):
-        for host in hosts:
-            footprint.update({(host.name, resource): count for resource, count in _of_host(lab, host)})
-        footprint[hosts[-1].name, MEMORY] = _resident(daemon_of(lab, hosts[-1])) // _MIB
-    for name, pid in servers.items():
-        footprint[name, MEMORY] = _resident(Path(f"/proc/{pid}")) // _MIB
-    footprint.update({("lab", resource): count for resource, count in _of_lab()})
-    return footprint
+    managers = lab.of_kind("manager")
+    processes = {each.name: daemon_of(lab, each) for each in (managers[-1], lab.of_kind("worker")[-1])}
+    processes |= {name: Path(f"/proc/{pid}") for name, pid in servers.items()}
+    sizes = {(name, MEMORY): _resident(process) >> 10 for name, process in processes.items()}
+    return sizes | {(each.name, STATE): sum(map(_size, _files_of(lab, each))) >> 10 for each in managers}
 
 
 def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
@@ -65,11 +66,12 @@ def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
     yield "firewall rules", _lines(lab, host, _RULES)
     yield "links, routes and neighbours", _lines(lab, host, _LINKS)
     yield "mounts", len(Path("/proc", str(host.pid), "mountinfo").read_text().splitlines())
-    files = [*_files(lab.run_dir(host.name)), *_files(Path(f"/proc/{host.pid}/root{STATE_DIR}"))]
     # A worker keeps the flows of its last 256 former networks, one file for each.
-    yield "files and folders", sum(each.parent.name != "flows" for each in files)
-    if host.kind == "manager":
-        yield STATE, sum(_size(each) for each in files) // _MIB
+    yield "files and folders", sum(each.parent.name != "flows" for each in _files_of(lab, host))
+
+
+def _files_of(lab: Lab, host: Host) -> list[Path]:
+    return [*_files(lab.run_dir(host.name)), *_files(Path(f"/proc/{host.pid}/root{STATE_DIR}"))]
 
 
 def _is_udp_socket(descriptor: Path) -> bool:

@@ -7,7 +7,8 @@ parallel. Logs to standard error, and prints one JSON object per figure. The exi
 fails. In the log directory, faults.txt has the failures and journal.txt each step. The first broken invariant
 of the explorer ends a run, and `make explore REPLAY=out/soak/seed-1/cycle-1.txt` replays that cycle.
 
-A long run takes more than MINUTES, because the baseline is measured once the managers' histories are full.
+From 10 minutes, a run judges memory and disk usage. It then takes more than MINUTES, because it first fills
+the managers' histories, and rests for a minute after each cycle.
 
 `--kernel auto` adds encrypted networks on a kernel without ESP. User-mode-linux has one slow CPU, so such a
 run has less load, does not fill the histories, and does not judge memory. Faults and rotations are the same.
