@@ -116,11 +116,6 @@ def replace_endpoint_key(transaction: Transaction, now: float, *, older_state: b
 
     Set `older_state` after a restore, so that endpoint numbers start above any issued since the backup.
     """
-    known = transaction.cluster().endpoint_keys
-    if older_state and known.next_public_key and not known.former_public_key:
-        # The lost managers may have gone on to sign with this key. Without it, workers would drop each
-        # other's endpoints.
-        _switch(transaction, now)
     cluster, held = transaction.edit(transaction.cluster()), transaction.edit(secrets_of(transaction))
     held.next_endpoint_private_key = Ed25519PrivateKey.generate().private_bytes_raw()
     keys = cluster.endpoint_keys

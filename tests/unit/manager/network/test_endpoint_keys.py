@@ -105,18 +105,6 @@ def test_second_replacement_also_replaces_the_announced_key() -> None:
     assert local.settle(state, EndpointKeys(may_sign).plan, now=now + ANNOUNCE_S) == now + 5 + ANNOUNCE_S
 
 
-def test_restore_trusts_the_key_that_the_backup_announced_and_then_revokes_it() -> None:
-    state, keys = swarm(), EndpointKeys(may_sign)
-    local.commit(state, lambda transaction: replace_endpoint_key(transaction, local.NOW))
-    in_backup = set(trusted_keys(state))
-    local.commit(state, lambda transaction: replace_endpoint_key(transaction, local.NOW, older_state=True))
-    assert in_backup < set(trusted_keys(state))
-    for overlaps in range(3):
-        local.settle(state, keys.plan, now=local.NOW + overlaps * OVERLAP_S)
-    assert in_backup.isdisjoint(trusted_keys(state))
-    assert signers(state) == set(trusted_keys(state))
-
-
 def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a_service() -> None:
     state, keys = swarm(1), EndpointKeys(may_sign)
     (genuine,) = local.tasks(state)

@@ -136,3 +136,20 @@ def test_restarted_worker_drops_a_saved_endpoint_that_was_retired():
 def test_endpoint_that_is_signed_after_the_return_is_used_before_the_managers_report_that():
     resumed = replace(RETIRED, number=8)
     assert RemoteEndpoints().update(NET, (resumed,), BOTH, BOTH, 1, kept=KEPT) == (resumed,)
+
+
+@pytest.mark.parametrize("key_was_dropped", [False, True])
+def test_endpoint_survives_the_return_to_its_number_in_a_backup(key_was_dropped: bool) -> None:
+    remote_endpoints, signed_again, restored = (
+        RemoteEndpoints(),
+        replace(ONE, number=9),
+        replace(ONE, number=5),
+    )
+    remote_endpoints.update(NET, (signed_again,), BOTH, BOTH, 1)
+    if key_was_dropped:
+        remote_endpoints.update(NET, (), BOTH, frozenset(), 2)
+        assert remote_endpoints.unconfirmed(NET) == (signed_again,)
+    remote_endpoints.update(NET, (restored,), BOTH, BOTH, 3)
+    assert remote_endpoints.confirmed(NET) == (restored,)
+    for former_user in (replace(ONE, id="t0", number=4), replace(ONE, node_id=THERE, number=4)):
+        assert remote_endpoints.update(NET, (former_user,), BOTH, BOTH, 4) == (restored,)

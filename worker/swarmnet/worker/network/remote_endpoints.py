@@ -110,9 +110,14 @@ class _Network:
             previous = None
         listed = tuple(each for each in self._listed[ip] if not self._is_retired(each))
         highest = max((each.number for each in listed + self._local[ip]), default=-1)
+        winners = [each for each in listed if each.number == highest]
+        if previous is not None and any(_is_same(each, previous.endpoint) for each in winners):
+            previous = (
+                None  # a restore lowers the number of an endpoint that was signed again since the backup
+            )
         if previous is not None and previous.endpoint.number > highest and may_retain(previous):
             self.retained[ip] = previous
-        elif winners := [each for each in listed if each.number == highest]:
+        elif winners:
             self._winners[ip] = winners
             self._confirmed |= {id(each): each for each in winners}
 
@@ -191,6 +196,10 @@ class RemoteEndpoints:
         for network_id, network in self._networks.items():
             endpoints += network.confirmed + self.unconfirmed(network_id)
         return Saved(tuple(endpoints), {id_: each.versions for id_, each in self._networks.items()})
+
+
+def _is_same(one: Endpoint, other: Endpoint) -> bool:
+    return (one.id, one.node_id) == (other.id, other.node_id)
 
 
 def _should_retain(retained: _Retained, is_list_complete: bool, now: float) -> bool:
