@@ -22,6 +22,7 @@ from tests.waiting import eventually
 from swarmnet.core.abilities import Ability
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
+from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.abilities import back_end_of, probe_network
 from swarmnet.worker.network.firewall import libnftables
@@ -405,6 +406,30 @@ def test_conntrack_is_scanned_only_for_tasks_with_udp_flows(
             client.sendto(b"else", (WEB, 53))
             assert updates()
     task.close()
+
+
+def test_conntrack_scans_are_postponed_and_sandboxes_take_turns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task, scans = Task(tmp_path, NftablesNat), []
+    task.namespaces.create("t-2")
+    monkeypatch.setattr(balancers, "MAX_SWEPT_SANDBOXES", 1)
+    monkeypatch.setattr(balancers, "delete_udp_flows", lambda *_, **__: scans.append("udp"))
+    monkeypatch.setattr(balancers, "delete_tcp_connections", lambda _, gone: scans.append(gone))
+    try:
+        for backend, swept in zip(TASKS, ([], [{TASKS[0]}], [set(TASKS[:2])]), strict=True):
+            scans.clear()
+            task.balancers.postpone_deletions()
+            with task.balancers.updating():
+                for sandbox in ("t-1", "t-2"):
+                    task.balancers.put(sandbox, balancer([VirtualIp(WEB, (backend,))]))
+            task.balancers.delete_dead_connections(Desired("node", 1, "192.0.2.1", (), ()))
+            assert scans == []
+            task.balancers.finish_deletions()
+            assert scans == ["udp", "udp", *swept]
+    finally:
+        task.close()
+        task.namespaces.remove("t-2")
 
 
 def test_idle_connection_is_tracked_for_weeks_even_when_half_closed(

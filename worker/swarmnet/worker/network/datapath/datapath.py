@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -109,6 +109,15 @@ class Datapath:
         """Set up the egress rules and the host's conntrack timeout, before any sandbox needs them."""
         await self._gateway.open(beside=self._guard)
         await self._run(self._writer.prepare, self._host_setup())
+
+    @asynccontextmanager
+    async def postponing_deletions(self) -> AsyncIterator[None]:
+        """Delete the sandboxes' stale conntrack entries on exit, instead of in `apply` and `reconcile`."""
+        try:
+            await self._run(self._writer.postpone_deletions)
+            yield
+        finally:
+            await self._run(self._writer.finish_deletions)
 
     async def apply(self, desired: Desired) -> Report:
         """Program the kernel to match `desired`. Failures are listed in the report and do not stop the

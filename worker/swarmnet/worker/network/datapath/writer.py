@@ -214,6 +214,12 @@ class Writer:
         if self._is_open:
             self.ipsec.close()
 
+    def postpone_deletions(self) -> None:
+        self._balancers.postpone_deletions()
+
+    def finish_deletions(self) -> None:
+        self._balancers.finish_deletions()
+
     def reconcile(self, host: HostSetup) -> Report:
         if (desired := self._desired) is None:
             self._restore_settings(repairs := Repairs(), host)

@@ -9,10 +9,11 @@ tracking. A sandbox that has used NAT keeps it, in the same back end, so that it
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol, TypeAlias
 
@@ -43,6 +44,8 @@ log = structlog.get_logger()
 BackEnd: TypeAlias = type[NftablesNat | XtablesNat]
 BACK_ENDS: Final[tuple[BackEnd, ...]] = (NftablesNat, OldNftablesNat, XtablesNat)
 """In the order of preference."""
+MAX_SWEPT_SANDBOXES: Final = 25
+"""The most sandboxes whose dead connections one repair deletes. Each costs a walk of the host's table."""
 _EMPTY: Final = Balancer()
 _FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
 _FORWARD_V6: Final = Path("/proc/sys/net/ipv6/conf/all/forwarding")
@@ -94,28 +97,37 @@ class Balancers:
         self.back_end: BackEnd | None = None
         self._installed: dict[str, _Installed] = {}
         self._changes = ChangeCache()
-        self._postponed: list[tuple[str, Change]] | None = None
+        self._postponed: list[tuple[str, Callable[[], None]]] | None = None
 
     def ip_versions(self) -> frozenset[int]:
         """Return the IP versions whose virtual IPs every sandbox translates."""
         in_use = {each.nat.ip_versions for each in self._installed.values() if each.nat is not None}
         return self.back_end.ip_versions.intersection(*in_use) if self.back_end else frozenset()
 
+    def postpone_deletions(self) -> None:
+        """Queue the slow deletions of conntrack entries until `finish_deletions`."""
+        self._postponed = self._postponed or []
+
+    def finish_deletions(self) -> None:
+        postponed, self._postponed = self._postponed or [], None
+        for sandbox, delete in postponed:
+            try:
+                if sandbox in self._installed and self._installed[sandbox].nat is not None:
+                    delete()
+            except OSError as error:
+                log.warning("failed to delete stale UDP flows", task=sandbox, error=str(error))
+                self.forget(sandbox)  # the next repair tries again
+
     @contextmanager
     def updating(self) -> Iterator[None]:
-        """Postpone the slow deletion of stale UDP conntrack entries until the context exits."""
-        self._postponed = postponed = list[tuple[str, Change]]()
+        """Postpone deletions until the context exits, unless they are already postponed for longer."""
+        is_outermost = self._postponed is None
+        self.postpone_deletions()
         try:
             yield
         finally:
-            self._postponed = None
-            for sandbox, change in postponed:
-                try:
-                    if sandbox in self._installed:
-                        self._delete_stale_flows(sandbox, change)
-                except OSError as error:
-                    log.warning("failed to delete stale UDP flows", task=sandbox, error=str(error))
-                    self.forget(sandbox)  # the next repair tries again
+            if is_outermost:
+                self.finish_deletions()
 
     def put(self, sandbox: str, balancer: Balancer) -> None:
         """Install or update a sandbox's balancer. After an OSError, the next call installs it in full."""
@@ -137,21 +149,23 @@ class Balancers:
             raise
 
     def delete_dead_connections(self, desired: Desired) -> None:
-        """Delete the TCP conntrack entries of former backends whose endpoints have left `desired`."""
+        """Delete the TCP conntrack entries of former backends whose endpoints have left `desired`.
+
+        A mesh sandbox comes first, and the others take turns within MAX_SWEPT_SANDBOXES.
+        """
         if not any(each.withdrawn for each in self._installed.values()):
             return
         # A MAC stands for both addresses of an endpoint.
         existing = {each.mac for network in desired.networks for each in network.endpoints}
         existing |= {each.mac for sandbox in desired.sandboxes for each in sandbox.endpoints}
-        for sandbox, installed in self._installed.items():
-            if gone := {each for each in installed.withdrawn if mac_of(each) not in existing}:
-                with suppress(OSError), self._namespaces.entered(sandbox):  # the next repair tries again
-                    netlink = Netlink(NETLINK_NETFILTER)
-                    try:
-                        delete_tcp_connections(netlink, gone)
-                    finally:
-                        close_later(netlink)
-                    installed.withdrawn -= gone
+        due = (
+            (sandbox, gone)
+            for sandbox, installed in sorted(self._installed.items(), key=lambda e: not e[1].balancer.ports)
+            if (gone := {each for each in installed.withdrawn if mac_of(each) not in existing})
+        )
+        for sandbox, gone in islice(due, MAX_SWEPT_SANDBOXES):
+            self._installed[sandbox] = self._installed.pop(sandbox)  # to the back of the queue
+            self._delete_connections(sandbox, gone)
 
     def read(self, sandboxes: Iterable[str]) -> dict[str, Balancer]:
         """Return the balancers that are known to be complete, by sandbox name. Forget all other sandboxes."""
@@ -266,10 +280,22 @@ class Balancers:
                     return_path.install(path)
             return_path.admit_clients(self._namespaces.netlink(path.ingress.network), sandbox, path)
 
+    def _delete_connections(self, sandbox: str, gone: set[str]) -> None:
+        if self._postponed is not None:
+            self._postponed.append((sandbox, partial(self._delete_connections, sandbox, gone)))
+            return
+        with suppress(OSError), self._namespaces.entered(sandbox):  # a later repair tries again
+            netlink = Netlink(NETLINK_NETFILTER)
+            try:
+                delete_tcp_connections(netlink, gone)
+            finally:
+                close_later(netlink)
+            self._installed[sandbox].withdrawn -= gone
+
     def _delete_stale_flows(self, sandbox: str, change: Change) -> None:
         """Delete a sandbox's stale UDP flows. Skip the costly conntrack dump if the change affects none."""
         if self._postponed is not None:
-            self._postponed.append((sandbox, change))
+            self._postponed.append((sandbox, partial(self._delete_stale_flows, sandbox, change)))
             return
         installed = self._installed[sandbox]
         assert installed.nat is not None
