@@ -59,6 +59,8 @@ def test_raft_status_lists_all_managers_on_leader_and_follower(site: Site) -> No
     for name in ("a", "b", "c"):
         first.ok("network", "create", "--driver", "overlay", name)
     eventually(lambda: all(each["Lag"] == 0 for each in status(second)["Managers"]))
+    # A follower learns of a commit one message after it has stored the entry.
+    eventually(lambda: status(second)["AppliedIndex"] == status(first)["LastIndex"])
     shown = status(second)
     assert shown["Leader"]["ID"] == status(first)["Self"] != shown["Self"]
     assert shown["AppliedIndex"] == shown["CommitIndex"] == shown["LastIndex"] > 3
