@@ -65,7 +65,7 @@ def test_smoke_run_prints_all_figures_and_judges_none(name: str) -> None:
 def test_every_benchmark_has_a_smoke_run() -> None:
     """A module in bench/ is a benchmark unless it is named after one, as `raft_load` is after `raft`."""
     modules = {path.stem: path.read_text() for path in (ROOT / "bench").glob("*.py")}
-    del modules["report"], modules["previous_release"]
+    del modules["report"], modules["previous_release"], modules["simulated_worker"]
     parts = tuple(f"{name}_" for name in FIGURES)
     benchmarks = {
         name for name, text in modules.items() if "reporting(" in text or not name.startswith(parts)
