@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Final, Self
 
-from tests.explore import workload
+from tests.explore import drills, workload
 from tests.explore.actions import (  # noqa: F401  they register
     absences,
     cluster,
@@ -31,6 +31,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     health,
     hosts,
     jobs,
+    keys,
     lookups,
     networks,
     nodes,
@@ -123,6 +124,7 @@ def after(model: Model, line: str) -> Model:
 def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> Plan:
     author = _Author(Dice(seed, omits=not setup.soak), Model(setup))
     author.add(opening)
+    author.add(["key period 60"] * (seed % 4 in (1, 2)))
     author.add(networks.draw_ingress(author.dice, author.model))
     for verb in ("network create",) * 2 + ("service create",) * 3:
         author.add_any([ACTIONS[verb]])
@@ -132,7 +134,10 @@ def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> P
     while author.model.outdated:
         if author.add(ACTIONS["upgrade"].draw(author.dice, author.model)):
             author.add([CHECK] * (not author.model.outdated or author.dice.chance(0.4)))
-    for _ in range(rounds - 1):
+    scheduled = drills.schedule(author.dice, author.model, rounds - 1)
+    for number in range(rounds - 1):
+        for drill in (each for at, each in scheduled if at == number):
+            author.add_drill(drill)
         author.add_round()
     return Plan(setup, tuple(author.lines)).applicable()
 
@@ -170,6 +175,10 @@ class _Author:
         worth = action.weight * self.dice.uses(action.feature) * (1 if uses else _NOVELTY)
         return worth / (1 + (uses + 1) * cost_s(action.verb) / _HALVING_S)
 
+    def add_drill(self, drill: drills.Drill) -> None:
+        if any(self.add(drill(self.dice, self.model)) for _ in range(_ATTEMPTS)):
+            self.add([CHECK])
+
     def add_round(self) -> None:
         """Append commands among up to two faults, which then end in any order."""
         dice = self.dice
@@ -184,6 +193,9 @@ class _Author:
         for is_fault in kinds:
             endings |= self._add_step(is_fault=is_fault)
             self.add(self._pause([0, 0, 0, 0, 0, 0.3, 1]))
+        for edit, share in workload.EDITS.items():
+            if dice.chance(share):
+                self.add(edit(dice, self.model))
         for number, line in enumerate(dice.sample(list(endings), len(endings))):
             has_lasted = number or self._uses["silent"] > silences
             if self.add(self._pause([0, 0, 3] if has_lasted else endings[line].lasts_s)) and dice.chance(0.6):

@@ -6,7 +6,7 @@
     make explore REPLAY=out/explore/7/shortest.txt  a plan, which may be written by hand
 
 Each seed is an episode in a new lab. Odd seeds have one manager with its own worker, even seeds have three.
-Every fifth has ESP, in user-mode-linux if necessary, and every third of those a worker behind a home router.
+Every third has ESP, in user-mode-linux if necessary, and every third of those a worker behind a home router.
 CONTRIBUTING.md says how to read a failure.
 """
 
@@ -129,12 +129,13 @@ def _plans(arguments: argparse.Namespace) -> Iterator[tuple[str, Plan]]:
         yield "replay", arguments.replay
         return
     for seed in arguments.seed or count(arguments.first):
-        esp = {"all": True, "none": False, "some": seed % 5 == 0}[arguments.esp]
+        esp = {"all": True, "none": False, "some": seed % 3 == 0}[arguments.esp]
         setup = setup_for(managers=1 if seed % 2 else 3, esp=esp and not arguments.engine)
         setup = replace(setup, engine=arguments.engine, live_restore=arguments.engine and seed % 3 == 0)
-        setup = replace(setup, router=setup.esp and seed % 3 == 0, unable=seed % 7 == 0)
+        setup = replace(setup, router=setup.esp and seed // 3 % 3 == 0, unable=seed % 7 == 0)
         setup = replace(setup, previous=seed % 11 == 0 and not (setup.engine or setup.unable or setup.router))
-        yield str(seed), plans.draw(seed, setup, arguments.rounds)
+        is_short = setup.esp and setup.slowness > 1 and arguments.esp == "some"  # it would take all the time
+        yield str(seed), plans.draw(seed, setup, arguments.rounds // 4 + 1 if is_short else arguments.rounds)
 
 
 def _read_plan(file: str) -> Plan:

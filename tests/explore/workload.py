@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from itertools import permutations, product
 from typing import Final
 
+from tests.explore.actions import rules
 from tests.explore.actions.action import Dice
 from tests.explore.actions.services import draw_mesh_port, draw_replacement
 from tests.explore.model.access import admits
-from tests.explore.model.state import PROTOCOLS, TARGET_PORTS, Model
+from tests.explore.model.state import OUTSIDE_ADDRESS, PROTOCOLS, TARGET_PORTS, Model, require
 
 
 def balanced(model: Model) -> list[str]:
@@ -51,6 +52,12 @@ def published(model: Model) -> list[str]:
     return [e for e in balanced(model) if any(not one.host_mode for one in model.services[e].ports.values())]
 
 
+def encrypted(model: Model) -> bool:
+    """Report whether services talk on an encrypted network, if the lab has ESP."""
+    paths = (each for each in neighbours(model) if True in _verdicts(model, each))
+    return not model.setup.esp or any(model.networks[each[2]].encrypted for each in paths)
+
+
 def _server(dice: Dice, model: Model) -> Iterator[str]:
     replicas = f"--replicas={dice.pick([2, 3, 3])}"
     if model.services and dice.chance(0.5):
@@ -83,5 +90,51 @@ def _port(dice: Dice, model: Model) -> Iterator[str]:
     yield f"service update {dice.pick(balanced(model))} --publish-add={draw_mesh_port(dice, model)}"
 
 
-NEEDS: Final = {balanced: _server, neighbours: _client, guarded: _policy, called: _rule, published: _port}
+def _encryption(dice: Dice, model: Model) -> Iterator[str]:
+    yield f"network encrypt {dice.pick(neighbours(model))[2]} --detach"
+
+
+def _edit_sources(dice: Dice, model: Model) -> Iterator[str]:
+    """Remove a rule that is in force, or add two of one form in turn, and often take one back."""
+    client, server, network = dice.pick(e for e in neighbours(model) if model.networks[e[2]].policy != "off")
+    update, existing = f"service update {server} --allow-from", model.services[server].allow_from
+    if existing and dice.chance(0.5):
+        yield from (f"{update}-rm={each}" for each in sorted(existing, reverse=True) if dice.chance(0.7))
+        return
+    stack = model.services[client].stack
+    source = dice.pick([client, client, server, "*", *[f"{stack}_*"] * 3 * bool(stack)])
+    scope = f"@{dice.pick([network, *model.services[server].networks])}" * dice.chance(0.25)
+    added = [source + each + scope for each in dice.sample(dice.pick(rules.PORT_FORMS), 2)]
+    for each in added:
+        yield from (f"{update}-add={each}", "wait 0.5")
+    yield from [f"{update}-rm={dice.pick(added)}"] * dice.chance(0.7)
+
+
+def _edit_destinations(dice: Dice, model: Model) -> Iterator[str]:
+    require(not model.setup.emulated)
+    name = dice.pick([name for name, each in model.services.items() if each.allow_to] or model.services)
+    edit = rules.draw_edit(dice, "allow-to", model.services[name].allow_to, rules.draw_destination(dice))
+    yield f"service update {name} {edit} --egress-policy={dice.pick(['learn', 'enforce', 'enforce'])}"
+
+
+def _edit_clients(dice: Dice, model: Model) -> Iterator[str]:
+    name, key, port = dice.pick((name, *one) for name, e in model.services.items() for one in e.ports.items())
+    source = dice.pick({"any", OUTSIDE_ADDRESS, "10.133.0.0/28", "10.133.0.16/28"} - {port.source})
+    yield (
+        f"service update {name} --publish-add=published={key.number},protocol={key.protocol},"
+        f"target={port.target},mode={'host' if port.host_mode else 'ingress'},"
+        f"client-address={'keep' if port.keeps_client else 'default'},from={source},host-ip={port.host_ip}"
+    )
+
+
+EDITS: Final = {_edit_sources: 0.5, _edit_destinations: 0.3, _edit_clients: 0.2}
+"""The changes of rules that concern running traffic, and the share of rounds that end with each."""
+NEEDS: Final = {
+    balanced: _server,
+    neighbours: _client,
+    guarded: _policy,
+    called: _rule,
+    encrypted: _encryption,
+    published: _port,
+}
 """Each need, and the function that draws an attempt to meet it. Later needs build on earlier ones."""

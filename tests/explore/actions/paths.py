@@ -97,6 +97,7 @@ class Fence(_DeadPath):
     def expect(self, model: Model, host: str, network: str) -> None:
         super().expect(model, host, network)
         require(model.networks[network].encrypted and host in model.setup.remote_workers)
+        require(model.key_period_s == Model.key_period_s)  # the short deadline would hit other rotations
         model.changes.rotated.add(network)
         model.changes.barred.update((each, host) for each in self._leaving(model, host, network))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from typing import Final
 
 from tests.explore.actions.action import Dice
 from tests.explore.model.state import (
@@ -16,14 +17,29 @@ from tests.explore.model.state import (
     require,
 )
 
+PORT_FORMS: Final = (
+    (":80", ":81", ":80/udp", ":81/udp"),
+    (":79-80", ":81-90", ":80-81", ":70-79", ":82-90", ":64-80/udp", ":81-82/udp", ":80-81/udp"),
+    (":tcp", ":udp", ":icmp", ""),
+)
+"""The ports of rules, by form. The ranges end at and just beside the ports that are probed."""
+
+
+def draw_ports(dice: Dice) -> str:
+    return dice.pick(dice.pick(PORT_FORMS))
+
 
 def draw_source(dice: Dice, networks: Iterable[str] = ()) -> str:
     source = dice.pick([*SERVICES, "*", "*", ATTACHED, f"{STACK}_*"])
-    ports = dice.pick(["", ":80", ":80-81", ":81/udp", ":udp", ":tcp"])
+    ports = draw_ports(dice)
     return source + ports + (f"@{dice.pick(networks)}" if networks and dice.chance(0.2) else "")
 
 
 def draw_destination(dice: Dice) -> str:
+    if dice.chance(0.5):
+        near_misses = ["10.133.0.28/31", f"*.{ROTATING_NAME}", ROTATING_NAME.partition(".")[2]]
+        place = dice.pick([OUTSIDE_ADDRESS, "10.133.0.30/31", OUTSIDE_NAME, ROTATING_NAME, *near_misses])
+        return place + draw_ports(dice)
     outside = [f"{OUTSIDE_ADDRESS}:80", f"{OUTSIDE_ADDRESS}:81/udp", f"{OUTSIDE_NAME}:81"]
     rotating = [f"{ROTATING_NAME}:80", f"*.{ROTATING_NAME.partition('.')[2]}:tcp"]
     return dice.pick([*outside, *rotating, "10.133.0.0/24", "10.133.0.16/29:8080-8081"])

@@ -45,6 +45,8 @@ class Evidence:
     failed_tasks: set[str] = field(default_factory=set)
     epochs: dict[str, int] = field(default_factory=dict)
     """The newest epoch of each key scope at the last check."""
+    knocks: list = field(default_factory=list)
+    """The flows that the last check saw listed."""
 
     def __post_init__(self) -> None:
         self.watcher = Watcher(self.swarm)

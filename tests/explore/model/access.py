@@ -99,7 +99,7 @@ def may_enter(model: Model, publisher: str, port: Port, client: Endpoint, host: 
 
 
 def _covers(ports: str, port: int, protocol: str) -> bool:
-    if ports in ("", "tcp", "udp"):
+    if ports in ("", "tcp", "udp", "icmp"):
         return ports in ("", protocol)
     span, _, kind = ports.partition("/")
     bounds = [int(each) for each in span.split("-")]

@@ -337,6 +337,7 @@ class Model:
     promoted: str = ""
     """The worker that is a manager for now."""
     backup: Backup | None = None
+    key_period_s: int = 12 * 3600
     upgraded: set[tuple[str, str]] = field(default_factory=set)
 
     @property

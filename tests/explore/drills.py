@@ -1,0 +1,46 @@
+"""Rounds that most seeds have once, because independent draws would rarely line their steps up."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from tests.explore.actions.action import ACTIONS, Dice
+from tests.explore.model.state import Model
+
+Drill = Callable[[Dice, Model], Iterator[str]]
+
+
+def restart_alone(dice: Dice, model: Model) -> Iterator[str]:
+    """Restart workers while no manager, and at first no peer, can tell them what they knew."""
+    if model.setup.esp or dice.chance(0.25):
+        yield from ("key rotate --detach", "wait 1", "key rotate")
+    yield "managers away"
+    workers = dice.sample(model.setup.workers, len(model.setup.workers))
+    for host in workers:
+        yield dice.pick([f"kill {host} worker", f"stop {host} worker", f"restart {host} kill"])
+    for host in workers[:2]:
+        yield from (f"start {host} worker", "wait 4")
+
+
+def restart_slowly(dice: Dice, model: Model) -> Iterator[str]:
+    """Announce a restart, and stay away for longer than a silent worker may."""
+    yield f"restart {dice.pick(model.setup.workers)} stop"
+    yield f"wait {4 * model.setup.heartbeat_s}"
+
+
+def revoke(dice: Dice, model: Model) -> Iterator[str]:
+    """Take a worker's keys away, with no other cause of a rotation in the round."""
+    if model.setup.esp and dice.chance(0.6):
+        yield f"node maintain {dice.pick(model.setup.workers)} --force"
+        yield "check"
+    *endings, rejoin = ACTIONS["node rejoin"].draw(dice, model)
+    yield from (*endings, rejoin.replace("leave", "evict") if dice.chance(0.5) else rejoin)
+
+
+def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
+    """Return the drills, each with the number of the random round that it precedes."""
+    if model.setup.soak or not rounds:
+        return []
+    if model.setup.esp:  # these seeds are few and slow, so their drills come early
+        return [(0, restart_alone), (min(1, rounds - 1), revoke)]
+    return [(dice.randrange(rounds), each) for each in (restart_alone, restart_slowly, revoke)]

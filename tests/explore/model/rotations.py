@@ -1,0 +1,59 @@
+"""When keys must rotate, and when they may (docs/encryption-reference.md, "Causes of a rotation")."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from tests.explore.model.history import Round
+from tests.explore.model.state import ATTACHED, Endpoint, Kind
+
+GOSSIP: Final = "gossip"
+_DEPARTURES: Final = ("node rejoin", "node abandon", "node promote", "node demote")
+
+
+class Due(NamedTuple):
+    scope: str
+    since: float
+    cause: str
+    may_wait: bool = False
+    """True if the rotation waits for silent nodes, and any other one replaces it."""
+
+
+def required(round_: Round) -> Iterator[Due]:
+    """Yield the rotations that the round's nodes have surely caused."""
+    tasks, changes = [e for e in round_.before.endpoints if e.owner != ATTACHED], round_.model.changes
+    for before, step in pairwise(round_.steps):
+        earlier = before.model.changes
+        if step.line.startswith(_DEPARTURES):
+            yield Due(GOSSIP, step.began, f"`{step.line}`")
+        # A promoted worker's tasks move first, and it then holds no network's key.
+        for host in () if step.model.promoted or earlier.faults else step.model.changes.evicted:
+            held = (e for e in tasks if e.host == host and e.owner not in earlier.replaced)
+            for task in (each for each in held if earlier.spares(each.owner)):
+                yield from (Due(each, step.began, f"`{step.line}`") for each in _networks(round_, task))
+    for task in (e for e in tasks if e.host in round_.marked_down - changes.rebooted):
+        if changes.spares(task.owner) and task.owner not in changes.replaced and not round_.survived(task):
+            for each in _networks(round_, task):
+                yield Due(each, round_.steps[0].began, f"the loss of {task}", may_wait=True)
+
+
+def _networks(round_: Round, task: Endpoint) -> list[str]:
+    model = round_.models[0]
+    names = [each for each in task.addresses if model.networks[each].encrypted]
+    return names + ["ingress"] * bool(task.ingress_addresses and model.ingress.encrypted)
+
+
+def explains(round_: Round, scope: str, reason: str) -> bool:
+    """Report whether the round can have caused an unscheduled rotation with this reason."""
+    changes, lines = round_.model.changes, [each.line for each in round_.steps]
+    if changes.restores or round_.models[0].outdated:
+        return True
+    if reason == "requested":
+        return bool(changes.rotated & {"", scope}) or any(each.startswith("fence") for each in lines)
+    if reason == "node drained by force":
+        return bool(changes.evicted) and scope != GOSSIP
+    if reason == "node down":
+        return bool(round_.marked_down or changes.evicted or changes.rebooted)
+    return bool(changes.evicted) or any(each.kind in (Kind.FLUSHED, Kind.OFF) for each in round_.faults)
