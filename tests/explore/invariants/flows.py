@@ -115,6 +115,10 @@ def flows_are_kept(evidence: Evidence) -> Iterator[str]:
     round_, changes = evidence.round, evidence.round.model.changes
     if changes.evicted or changes.restores or any(e.kind in (Kind.OFF, Kind.FLUSHED) for e in round_.faults):
         return
+    # A killed worker has only what it saved up to 30 s ago, and what the kernel's present table has.
+    kills = [each for each in round_.steps if "kill" in each.line.split()]
+    if kills and (changes.edited or any(e.networks != round_.model.networks for e in round_.models)):
+        return
     kept = [
         each
         for each in evidence.knocks
