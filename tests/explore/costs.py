@@ -10,7 +10,7 @@ _SECONDS: Final = {
     5: ("node maintain", "node rejoin", "own dns", "service break", "service stall", "task sicken"),
     7: ("check", "root rotate", "node demote"),
     12: ("first packet", "node drain", "service evict", "service roll", "block esp"),
-    15: ("service strand", "shutdown watched", "silent"),
+    15: ("service strand", "shutdown watched", "silent", "trial pacing", "trial placement"),
     20: ("block", "node promote", "swarm restore", "renumber"),
     40: ("disk fill", "fence", "service hopeless"),
     70: ("node abandon", "unblock esp"),

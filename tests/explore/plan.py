@@ -38,6 +38,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     power,
     services,
     stacks,
+    trials,
     updates,
 )
 from tests.explore.actions.action import ACTIONS, Action, Dice
@@ -133,6 +134,7 @@ def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> P
         if author.add(ACTIONS["upgrade"].draw(author.dice, author.model)):
             author.add([CHECK] * (not author.model.outdated or author.dice.chance(0.4)))
     for _ in range(rounds - 1):
+        author.add_trials()
         author.add_round()
     return Plan(setup, tuple(author.lines)).applicable()
 
@@ -169,6 +171,12 @@ class _Author:
         uses = self._uses[action.verb]
         worth = action.weight * self.dice.uses(action.feature) * (1 if uses else _NOVELTY)
         return worth / (1 + (uses + 1) * cost_s(action.verb) / _HALVING_S)
+
+    def add_trials(self) -> None:
+        """Append the trials that the plan lacks, by chance, so that they meet swarms of different ages."""
+        for verb in () if self.model.setup.soak else trials.VERBS:
+            if not self._uses[verb] and self.dice.chance(0.2):
+                self.add(ACTIONS[verb].draw(self.dice, self.model))
 
     def add_round(self) -> None:
         """Append commands among up to two faults, which then end in any order."""

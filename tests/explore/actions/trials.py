@@ -1,0 +1,53 @@
+"""Trials of scheduling, updates and restarts, on services of their own. Most seeds run both kinds once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from tests.explore.actions.action import Action, Dice, require_calm
+from tests.explore.model.state import Model, require
+
+if TYPE_CHECKING:
+    from tests.explore.driver.swarm import Swarm
+
+
+class _Trials(Action):
+    def draw(self, dice: Dice, _model: Model) -> Iterator[str]:
+        yield f"{self.verb} {dice.randrange(1000)}"
+
+    def expect(self, model: Model, _seed: str) -> None:
+        require_calm(model)
+        require(not model.drained and not model.changes.faults and len(model.setup.workers) >= 3)
+
+
+class TryPlacement(_Trials):
+    """`trial placement SEED` runs the scripts of invariants/placement.py."""
+
+    verb = "trial placement"
+
+    def perform(self, swarm: Swarm, seed: str) -> dict[str, int]:
+        from tests.explore.driver import trials
+        from tests.explore.invariants.placement import SCRIPTS
+
+        swarm.settle()
+        trials.run(swarm, SCRIPTS, seed, at_once=1)
+        return {"placement trials": len(SCRIPTS)}
+
+
+class TryPacing(_Trials):
+    """`trial pacing SEED` runs the scripts of invariants/pacing.py."""
+
+    verb = "trial pacing"
+
+    def perform(self, swarm: Swarm, seed: str) -> dict[str, int]:
+        from tests.explore.driver import trials
+        from tests.explore.invariants.pacing import SCRIPTS
+
+        swarm.settle()
+        is_slow = swarm.model.setup.emulated or swarm.model.setup.qemu
+        trials.run(swarm, SCRIPTS, seed, at_once=2 if is_slow else len(SCRIPTS))
+        return {"pacing trials": len(SCRIPTS)}
+
+
+VERBS: Final = (TryPlacement.verb, TryPacing.verb)
