@@ -39,6 +39,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     power,
     services,
     stacks,
+    trials,
     updates,
 )
 from tests.explore.actions.action import ACTIONS, Action, Dice
@@ -138,6 +139,7 @@ def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> P
     for number in range(rounds - 1):
         for drill in (each for at, each in scheduled if at == number):
             author.add_drill(drill)
+        author.add_trials()
         author.add_round()
     return Plan(setup, tuple(author.lines)).applicable()
 
@@ -178,6 +180,12 @@ class _Author:
     def add_drill(self, drill: drills.Drill) -> None:
         if any(self.add(drill(self.dice, self.model)) for _ in range(_ATTEMPTS)):
             self.add([CHECK])
+
+    def add_trials(self) -> None:
+        """Append the trials that the plan lacks, by chance, so that they meet swarms of different ages."""
+        for verb in () if self.model.setup.soak else trials.VERBS:
+            if not self._uses[verb] and self.dice.chance(0.2):
+                self.add(ACTIONS[verb].draw(self.dice, self.model))
 
     def add_round(self) -> None:
         """Append commands among up to two faults, which then end in any order."""
