@@ -22,16 +22,19 @@ from tests.explore.actions.faults import recovery
 from tests.explore.driver import hosts, outside, releases
 from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Failure, Stuck
+from tests.explore.driver.focus import Focus
 from tests.explore.driver.observer import Observer
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Traffic
 from tests.explore.driver.wire import Wire
 from tests.explore.invariants import (
+    balancing,
     bystanders,
     cluster,
     egress,
     files,
     kernel,
+    naming,
     orchestration,
     packets,
     reports,
@@ -44,9 +47,13 @@ from tests.explore.model.state import DOCKER_CONTAINERS, UNABLE_HOST, Model
 from swarmnet.lab import Lab
 
 INVARIANTS: Final = (
+    naming.ended_tasks_have_no_names,
     packets.names_resolve,
+    naming.every_form_resolves,
+    naming.reverse_lookups_lead_back,
     packets.new_connections_follow_rules,
     packets.balancers_use_every_backend,
+    balancing.balancers_are_even,
     kernel.interfaces_match_networks,
     kernel.hosts_keep_their_timeouts,
     reports.policy_check_is_true,
@@ -55,6 +62,8 @@ INVARIANTS: Final = (
     bystanders.bystanders_keep_resolving,
     bystanders.lasting_losses_show_in_status,
     bystanders.ended_endpoints_stay_gone,
+    balancing.only_serving_tasks_are_chosen,
+    balancing.udp_flows_keep_their_task,
     packets.open_connections_follow_rules,
     egress.rotating_answers_are_allowed,
     egress.xdp_frames_stay_inside,
@@ -150,7 +159,8 @@ class Episode:
         self._first_step = len(self.evidence.steps)
         self._alive = frozenset(each.task for each in self.swarm.journal.alive())
         self._advance(plans.after(self.swarm.model, plans.CHECK), time.monotonic())
-        self.evidence.traffic = Traffic(self.swarm.model, self.swarm.placement, self.evidence.connections)
+        swarm, focus = self.swarm, Focus(self.swarm, self.evidence.phases)
+        self.evidence.traffic = Traffic(swarm.model, swarm.placement, self.evidence.connections, focus.choose)
 
     def _check(self) -> None:
         swarm, evidence = self.swarm, self.evidence

@@ -57,6 +57,7 @@ def _server(dice: Dice, model: Model) -> Iterator[str]:
         yield f"service update {dice.pick(model.services)} {replicas} --endpoint-mode=vip"
     else:
         words = f"--network=name={dice.pick(model.networks)} {replicas} --check-port"
+        words += " --endpoint-locality=prefer-node" * dice.chance(0.3)
         yield from draw_replacement(dice, model, words)[1]
 
 

@@ -124,7 +124,7 @@ _ASPECTS: Final[dict[Callable[[Dice, Model, Service], str], tuple[float, str]]] 
     _egress: (2, "egress"),
     _replicas: (2, ""),
     _endpoint_mode: (1, ""),
-    _locality: (0.5, ""),
+    _locality: (1.2, ""),
     _stack: (0.7, ""),
     _constraint: (0.7, ""),
     _stateful: (0.4, "stateful"),

@@ -10,7 +10,8 @@ from tests.explore.driver import requests, waits
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.prober import Probe, Prober
 from tests.explore.driver.swarm import Swarm
-from tests.explore.model.names import all_lookups
+from tests.explore.model.names import all_lookups, lookups_of_starting
+from tests.explore.model.state import Placement
 
 _REPLACED_S: Final = 15.0
 _NEVER: Final = (
@@ -51,12 +52,21 @@ def stall(swarm: Swarm, name: str) -> int:
         probes = Prober().exchange(Probe(each, swarm.limit_s(5)) for each in (*routes * 8, *lookups))
         mistakes = ((each.target, each.target.mistake(swarm.model, each.reply)) for each in probes)
         require_none("unready_tasks_get_no_traffic", [f"{each}: {text}" for each, text in mistakes if text])
+        waits.until_none(swarm, "starting_tasks_have_names", lambda: _nameless(swarm, name, before))
         swarm.command("service", "rollback", "-d", name)
         kept = swarm.settle().ids()
         lost = [f"{each} was replaced" for each in before.of(name) if each.id not in kept]
         require_none("unready_tasks_replace_none", lost)
 
     return len(lookups) + requests.none_may_fail(swarm, "start_first_loses_no_request", routes, update)
+
+
+def _nameless(swarm: Swarm, name: str, before: Placement) -> list[str]:
+    started = {each.task for each in swarm.journal.alive()} - before.ids()
+    tasks = swarm.locate(started).of(name)
+    lookups = [one for each in tasks for one in lookups_of_starting(each, before)]
+    probes = Prober().exchange(Probe(each, swarm.limit_s(5)) for each in lookups)
+    return [f"{e.target}: {e.reply}" for e in probes if not e.target.answers[0].issubset(e.reply or ())]
 
 
 def _await_row(swarm: Swarm, name: str, *words: str) -> None:

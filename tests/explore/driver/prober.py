@@ -165,7 +165,10 @@ class Prober:
             if not (data := probe.sock.recv(9999)):
                 probe.error = "closed"
             elif isinstance(probe.target, Lookup):
-                if not data[_DNS_HEADER_BYTES:].startswith(probe.request[_DNS_HEADER_BYTES:]):
+                at = 2 * (probe.target.protocol == "tcp")  # after the length
+                data, query = data[at:], probe.request[at:]
+                question = slice(_DNS_HEADER_BYTES, query.index(0, _DNS_HEADER_BYTES) + 5)
+                if (data[:2], data[question]) != (query[:2], query[question]):
                     return  # a worker that was away answers another question, which came from the same port
                 probe.reply = _addresses(data)
             elif probe.request in data:
@@ -188,19 +191,21 @@ class Prober:
 
 def _request(target: Route | Lookup) -> bytes:
     if isinstance(target, Lookup):
-        return _query(target.name, "AAAA" if target.ipv6 else "A")
+        query = _query(target.name, target.record_type, target.edns)
+        return struct.pack("!H", len(query)) * (target.protocol == "tcp") + query
     request = (SECRET if target.encrypted else b"") + b"<%d>" % next(_NUMBERS)
     return request.ljust(_LARGE_BYTES if target.flow is Flow.LARGE else 0, b".")
 
 
 @lru_cache(maxsize=4096)
-def _query(name: str, kind: str) -> bytes:
-    return dns.message.make_query(name, kind).to_wire()
+def _query(name: str, kind: str, edns: bool) -> bytes:
+    return dns.message.make_query(name, kind, use_edns=edns).to_wire()
 
 
 @lru_cache(maxsize=4096)
 def _addresses(response: bytes) -> Reply:
     message = dns.message.from_wire(response)
-    reply = Reply(each.address for records in message.answer for each in records)
+    reply = Reply(each.to_text() for records in message.answer for each in records)
     reply.code = dns.rcode.to_text(message.rcode())
+    reply.ttl_s = max((each.ttl for each in message.answer), default=0)
     return reply

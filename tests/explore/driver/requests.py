@@ -74,4 +74,5 @@ def working_routes(swarm: Swarm, placement: Placement, selects: Callable[[Route]
 
 def _failures(probes: list[Probe]) -> list[str]:
     now = time.monotonic()
-    return [f"{e.target}: {e.error}, {now - e.sent_at:.1f} s before the end" for e in probes if not e.reply]
+    failed = (each for each in probes if not each.reply or " stopping " in each.reply)
+    return [f"{e.target}: {e.reply or e.error}, {now - e.sent_at:.1f} s before the end" for e in failed]

@@ -2,26 +2,48 @@
 
 It answers each TCP segment or UDP datagram with its ID, its port, the client's address and the request.
 The datagram `crash` ends it. Tasks get this text as an argument, since they cannot see the repository.
+A task reports its phases to phases.py. After its stop signal it serves for a moment, and says so in replies.
 """
 
 import os
 import select
+import signal
 import socket
 import struct
 import sys
+import time
 
 listeners, datagrams, clients = [], [], {}
+is_task, state, since = "SLOT" in os.environ, "starting", time.monotonic()
+
+
+def report(phase, at):
+    words = [os.environ[each].split()[0] for each in ("SWARMNET_TASK_ID", "SLOT", "NODE")]
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        if not sock.connect_ex("/mnt/phases"):
+            sock.send(" ".join([*words, phase, str(at)]).encode())
+
+
+def linger(*_):
+    global state  # noqa: PLW0603
+    state = "stopping"
+    signal.signal(signal.SIGTERM, stop)
+    signal.setitimer(signal.ITIMER_REAL, 0.8)
+    report("signalled", time.monotonic())
 
 
 def reply(sock, peer, request):
     words = os.environ["SWARMNET_TASK_ID"], sock.getsockname()[1], peer[0].removeprefix("::ffff:")
-    return "{} {} {} ".format(*words).encode() + request
+    return "{} {} {} ".format(*words).encode() + b"stopping " * (state == "stopping") + request
 
 
 def serve(sock):
+    global state  # noqa: PLW0603
     if sock in listeners:
         client, peer = sock.accept()
         clients[client] = peer
+        if peer[0].endswith(":127.0.0.1") and state == "starting":
+            state = "checked"
     elif sock in datagrams:
         request, peer = sock.recvfrom(9999)
         if request == b"crash":
@@ -40,8 +62,17 @@ for port in map(int, sys.argv[1:]):
         listeners[-1].setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     datagrams.append(socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
     datagrams[-1].bind(("::", port))
+if is_task:
+    stop = signal.getsignal(signal.SIGTERM)
+    signal.signal(signal.SIGALRM, lambda *_: signal.raise_signal(signal.SIGTERM))
+    signal.signal(signal.SIGTERM, linger)
 while True:
-    for ready in select.select([*listeners, *datagrams, *clients], [], [])[0]:
+    now = time.monotonic()
+    awaits_check = is_task and state == "starting" and now < since + 3
+    readable = select.select([*listeners, *datagrams, *clients], [], [], 0.1 if awaits_check else None)[0]
+    if awaits_check and not set(readable) & set(listeners):
+        report("unchecked", now)
+    for ready in readable:
         try:
             serve(ready)
         except OSError:

@@ -130,9 +130,11 @@ class Swarm:
             time.sleep(_POLL_S)
         return self._placement(listing)
 
-    def locate(self) -> Placement:
+    def locate(self, only: set[str] | None = None) -> Placement:
         """Return the placement of the model's services at once, whatever else the swarm runs."""
-        return self._placement(self._list())
+        listing = self._list()
+        listing.tasks[:] = [each for each in listing.tasks if only is None or each.meta.id in only]
+        return self._placement(listing)
 
     def _await_leader(self) -> None:
         deadline = time.monotonic() + self.limit_s(_SETTLE_S)

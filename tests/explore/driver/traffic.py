@@ -8,8 +8,8 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from tests.explore.driver.prober import Probe, Prober
@@ -22,6 +22,9 @@ _PER_TICK: Final = 4
 """The probes of each group."""
 _REPLY_S: Final = 5.0
 _SILENCE_S: Final = 1.0
+_IN_USE_S: Final = 20.0
+"""Less than the shortest timeout of a UDP flow."""
+Groups = Sequence[Sequence[Route | Lookup]]
 
 
 @dataclass(eq=False)
@@ -35,15 +38,35 @@ class Connection:
     """True if it carries requests during the round."""
     error: str = ""
     failure: Probe | None = None
+    moved_to: str = ""
+    """Another server that answered while the flow was in use."""
+    used_at: float = field(default_factory=time.monotonic)
+
+    def note(self, probe: Probe) -> None:
+        if (answerer := probe.reply.split()[0]) == self.server.id:
+            self.used_at = probe.sent_at
+        elif probe.finished_at < self.used_at + _IN_USE_S:
+            self.moved_to = answerer
 
     def probe(self, timeout_s: float) -> Probe:
         return Probe(self.route, timeout_s, self.sock, keep_open=True)
 
 
+def _evenly(groups: Groups, count: int) -> Iterable[Route | Lookup]:
+    return (one for each in groups if each for one in random.choices(each, k=count))
+
+
 class Traffic:
     """A thread that probes until it is stopped."""
 
-    def __init__(self, model: Model, placement: Placement, connections: Sequence[Connection]) -> None:
+    def __init__(
+        self,
+        model: Model,
+        placement: Placement,
+        connections: Sequence[Connection],
+        choose: Callable[[Groups, int], Iterable[Route | Lookup]] = _evenly,
+    ) -> None:
+        self._choose = choose
         self._probes: list[Probe] = []
         self.prober = Prober()
         self._model = model
@@ -75,9 +98,8 @@ class Traffic:
         slowness = self._model.setup.slowness
         while not self._stopping.is_set():
             tick_ends = time.monotonic() + _TICK_S * slowness
-            for group in filter(None, self._groups):
-                for target in random.choices(group, k=_PER_TICK):
-                    self.prober.launch(Probe(target, _REPLY_S * slowness))
+            for target in self._choose(self._groups, _PER_TICK):
+                self.prober.launch(Probe(target, _REPLY_S * slowness))
             for connection in self._ready[:_PER_TICK]:
                 self.prober.launch(connection.probe(_REPLY_S * slowness))
             del self._ready[:_PER_TICK]
@@ -99,6 +121,7 @@ class Traffic:
                     ended = probe.target.source  # its share of the probes goes to the other clients
                     self._groups = [[e for e in group if e.source is not ended] for group in self._groups]
             elif probe.reply:
+                self._busy[probe.sock].note(probe)
                 self._ready.append(self._busy[probe.sock])
             else:
                 self._busy[probe.sock].error, self._busy[probe.sock].failure = probe.error, probe

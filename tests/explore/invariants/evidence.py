@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from tests.explore.driver.observer import Observer
+from tests.explore.driver.phases import Phases
 from tests.explore.driver.prober import Probe, Prober
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Connection, Traffic
@@ -18,6 +19,7 @@ from tests.explore.driver.wire import Wire
 from tests.explore.model.history import Round, Step
 from tests.explore.model.judge import Judge, Ruling
 from tests.explore.model.shares import count_name
+from tests.explore.model.state import OUTSIDE
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -47,6 +49,7 @@ class Evidence:
     """The newest epoch of each key scope at the last check."""
 
     def __post_init__(self) -> None:
+        self.phases = Phases(self.swarm.lab.run_dir(OUTSIDE) / "journal" / "phases")
         self.watcher = Watcher(self.swarm)
         self._rulings: tuple[Traffic | None, dict[Probe, Ruling]] = None, {}
 

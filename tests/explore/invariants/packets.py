@@ -33,12 +33,12 @@ def names_resolve(evidence: Evidence) -> Iterator[str]:
     """Each name has exactly the right addresses. Egress rules with a name need these lookups too."""
     lookups = list(all_lookups(evidence.round.model, evidence.round.after))
     forwarded = [each for each in lookups if each.label == OUTSIDE_NAME]
-    return _probe(evidence, [*dict.fromkeys([*forwarded, *_affordable(evidence, lookups)])])
+    return probe_each(evidence, [*dict.fromkeys([*forwarded, *_affordable(evidence, lookups)])])
 
 
 def new_connections_follow_rules(evidence: Evidence) -> Iterator[str]:
     """Allowed connections reach the right server, and denied ones reach none."""
-    return _probe(
+    return probe_each(
         evidence, _affordable(evidence, list(all_routes(evidence.round.model, evidence.round.after)))
     )
 
@@ -48,7 +48,7 @@ def _affordable(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Sequen
     return evidence.sample(targets, _EMULATED_PROBES) if setup.emulated or setup.qemu else targets
 
 
-def _send(evidence: Evidence, targets: Sequence[Route | Lookup]) -> list[Probe]:
+def send(evidence: Evidence, targets: Sequence[Route | Lookup]) -> list[Probe]:
     def probe(target: Route | Lookup) -> Probe:
         is_due = bool(target.mistake(evidence.round.model, None))
         return Probe(
@@ -58,11 +58,11 @@ def _send(evidence: Evidence, targets: Sequence[Route | Lookup]) -> list[Probe]:
     return evidence.prober.exchange(map(probe, targets))
 
 
-def _probe(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Iterator[str]:
+def probe_each(evidence: Evidence, targets: Sequence[Route | Lookup]) -> Iterator[str]:
     """Probe each target once. Only a wrong result under an excuse that is still open is tried again."""
     model, judge = evidence.round.model, Judge(evidence.round.aftermath())
     while targets:
-        wrong = [each for each in _send(evidence, targets) if each.target.mistake(model, each.reply)]
+        wrong = [each for each in send(evidence, targets) if each.target.mistake(model, each.reply)]
         yield from (_describe(model, each) for each in wrong if not _is_excused(judge, each))
         if targets := [each.target for each in wrong if _is_excused(judge, each)]:
             evidence.counts["probes repeated under an excuse"] += len(targets)
@@ -87,7 +87,7 @@ def balancers_use_every_backend(evidence: Evidence) -> Iterator[str]:
     chosen = evidence.sample(list(balancers.values()), int(_BALANCERS / model.setup.slowness))
     unseen = {each: {one.id: one for one in each.preferred(model)} for each in chosen}
     for _ in range(_TRIES // 4):
-        for probe in _send(evidence, [e for e in chosen if unseen[e] for _ in range(4 * len(e.servers) + 2)]):
+        for probe in send(evidence, [e for e in chosen if unseen[e] for _ in range(4 * len(e.servers) + 2)]):
             route = probe.target
             if route.mistake(model, probe.reply) and not _is_excused(judge, probe):
                 yield _describe(model, probe)
@@ -146,6 +146,8 @@ def _reopen(evidence: Evidence) -> None:
     model, placement = evidence.round.model, evidence.round.after
     routes = [e for e in all_routes(model, placement) if e.flow is Flow.NEW and e.verdict(model).passes]
     chosen = evidence.sample([e for e in routes if e.servers], int(_CONNECTIONS / model.setup.slowness))
+    flows = [each for each in routes if each.protocol == "udp" and len(each.servers) > 1]
+    chosen += evidence.sample(flows, len(chosen) // 6)
     evidence.connections = []
     for probe in evidence.prober.exchange(
         Probe(e, evidence.swarm.limit_s(_REPLY_S), keep_open=True) for e in chosen

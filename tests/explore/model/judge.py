@@ -79,6 +79,10 @@ class Judge:
             return set(verdicts)
         return set(verdicts[round_.confirmed_step(result.sent) :])
 
+    def is_defined(self, result: Result) -> bool:
+        """Report whether the route's address and port still mean what they did at the last check."""
+        return Verdict.UNDEFINED not in self._possible_verdicts(result)
+
     def _connection(self, result: Result) -> Ruling:
         route, verdicts = result.target, self._possible_verdicts(result)
         if len(verdicts) > 1 or Verdict.UNDEFINED in verdicts:
@@ -106,16 +110,29 @@ class Judge:
         return [each for each in self._round.lives_of(owner) if each.created <= result.finished]
 
     def _balanced_loss(self, paths: Sequence[Path], result: Result) -> list[Excuse]:
-        excuses = []
-        if not any(self._is_sure(each, result) for each in paths):
+        excuses, has_sure = [], any(self.is_sure(each, result) for each in paths)
+        if not has_sure:
             excuses += [one for each in paths for one in self.open(Harm.LOSS, each, result)]
             if all(hidden := [self.open(Harm.HIDDEN, each, result) for each in paths]):
                 excuses += [each[0] for each in hidden]
         for path in paths:
-            excuses += self._unavoided(path, result) + self._late_news(path, result)
+            excuses += self._unavoided(path, result)
+            # Late news of a start loses nothing beside a sure server.
+            if not has_sure or path.server.alive <= result.finished or self._may_lack_client(path):
+                excuses += self._late_news(path, result)
         return excuses
 
-    def _is_sure(self, path: Path, result: Result) -> bool:
+    def _may_lack_client(self, path: Path) -> bool:
+        """Report whether the server's node may be new on the network, and so not know the way back yet."""
+        host, round_ = path.server.host, self._round
+        if path.via or host == path.balancer:
+            return host in round_.model.changes.emptied or host not in round_.models[0].with_keys()
+        return not any(
+            e.host == host and path.overlay in e.addresses and round_.survived(e)
+            for e in round_.before.endpoints
+        )
+
+    def is_sure(self, path: Path, result: Result) -> bool:
         """Report whether the balancer must know the server, and rank it above a dead one."""
         doubts = self.open(Harm.LOSS | Harm.HIDDEN | Harm.DEMOTED, path, result)
         return not doubts and not self._late_news(path, result)
@@ -142,7 +159,7 @@ class Judge:
         if cut_off := self.open(Harm.HIDDEN, Path(client, process_on(client.host)), result):
             return Ruling(excuses=cut_off)
         paths = [
-            Path(client, server, overlay=lookup.scope or next(iter(lookup.source.addresses), ""))
+            Path(client, server, overlay=lookup.overlay)
             for owner in lookup.owners(round_.models[0])
             for server in self._servers(owner, result)
         ]
@@ -178,7 +195,7 @@ class Judge:
             reply or any(self._is_unsteady(e, result) for e in paths)
         ):
             return Ruling(lookup.mistake(self._round.model, result.reply), excuses)
-        if lookup.is_shared and any(self._is_sure(each, result) for each in holders):
+        if lookup.is_shared and any(self.is_sure(each, result) for each in holders):
             listed = reply.difference(*(each.server.addresses for each in new))
             for path in (e for e in holders if e.server.addresses & listed and self._is_shunned(e, result)):
                 return Ruling(f"{sorted(reply)} still has the dead task on {path.server.host}")

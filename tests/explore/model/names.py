@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 from itertools import product
 from typing import ClassVar, Final
 
@@ -16,13 +16,14 @@ from tests.explore.model.state import (
     OUTSIDE_ADDRESS,
     OUTSIDE_NAME,
     SERVICES,
+    STACK,
     Endpoint,
     Model,
     Placement,
 )
 
 Answer = frozenset[str]
-_EMPTY: Final[Answer] = frozenset()
+EMPTY: Final[Answer] = frozenset()
 _DENIALS: Final = ("NOERROR", "NXDOMAIN")
 _LABELS: Final = (*SERVICES, *(f"tasks.{each}" for each in SERVICES), *ALIASES, "sa.1", "sb.2", *CONTAINERS)
 
@@ -31,6 +32,7 @@ class Reply(frozenset[str]):
     """The addresses in a response, and its code."""
 
     code = "NOERROR"
+    ttl_s = 0
 
 
 def has_failed(reply: Reply | None) -> bool:
@@ -48,19 +50,33 @@ class Lookup:
     """The right answers. There are several only where the manual allows a choice."""
     codes: tuple[str, ...] = (*_DENIALS, "SERVFAIL")
     """The right codes for an answer without addresses."""
+    spelling: str = ""
+    """The name to send in place of the label and scope. It means the same."""
+    kind: str = ""
+    """The record type, if `ipv6` does not decide it."""
+    protocol: str = "udp"
+    edns: bool = False
 
     address: ClassVar = "127.0.0.11"
     port: ClassVar = 53
-    protocol: ClassVar = "udp"
 
     @property
     def name(self) -> str:
-        return f"{self.label}.{self.scope}" if self.scope else self.label
+        return self.spelling or _scoped(self.label, self.scope)
+
+    @property
+    def record_type(self) -> str:
+        return self.kind or ("AAAA" if self.ipv6 else "A")
+
+    @property
+    def overlay(self) -> str:
+        return self.scope or next(iter(self.source.addresses), "")
 
     @property
     def is_shared(self) -> bool:
         """True for a name of a whole service."""
-        return self.label.removeprefix("tasks.") in SERVICES + ALIASES
+        name = self.label.removeprefix("tasks.")
+        return name in SERVICES + ALIASES or (name.startswith(f"{STACK}_") and "." not in name)
 
     def owners(self, model: Model) -> list[str]:
         return _owners(model, self.label)
@@ -76,27 +92,80 @@ class Lookup:
 
     def mistake(self, _model: Model, reply: Reply | None) -> str:
         if reply in self.answers:
+            if reply and self.is_shared and reply.ttl_s > 1:  # names follow changes within a second
+                return f"a TTL of {reply.ttl_s} s"
             return "" if reply or reply.code in self.codes else f"{reply.code} instead of {self.codes[0]}"
         wanted = " or ".join(str(sorted(each)) for each in self.answers)
         return f"{'no reply' if reply is None else sorted(reply) or reply.code} instead of {wanted}"
 
     def __str__(self) -> str:
-        return f"{self.source} looks up {self.name} {'AAAA' if self.ipv6 else 'A'}"
+        return (
+            f"{self.source} looks up {self.name} {self.record_type}{' over TCP' * (self.protocol == 'tcp')}"
+        )
+
+
+def _scoped(label: str, scope: str) -> str:
+    return f"{label}.{scope}" if scope else label
 
 
 def all_lookups(model: Model, placement: Placement) -> Iterator[Lookup]:
     labels = _LABELS + DOCKER_CONTAINERS * model.setup.engine
     for source in placement.endpoints:
         networks = list(source.addresses)
-        forwarded = _EMPTY if is_internal(model, networks) else frozenset([OUTSIDE_ADDRESS])
+        forwarded = EMPTY if is_internal(model, networks) else frozenset([OUTSIDE_ADDRESS])
         yield Lookup(source, OUTSIDE_NAME, "", False, (forwarded,), ("NXDOMAIN",))
-        has_ipv6 = any(model.networks[each].has_ipv6 for each in networks) and not model.setup.emulated
-        for label, scope, ipv6 in product(labels, ["", *networks], [False, True][: 1 + has_ipv6]):
-            if label != source.name:  # a task also knows its own name on the ingress network
-                found = _candidates(model, placement, source, label, [scope] if scope else networks)
-                answers = [frozenset(one for one in each if (":" in one) == ipv6) for each in found]
-                first = _first(answers, ordered=source.owner != ATTACHED)
-                yield Lookup(source, label, scope, ipv6, first, _codes(found))
+        yield from _lookups(model, placement, source, labels)
+
+
+def _lookups(model: Model, placement: Placement, source: Endpoint, labels: Iterable[str]) -> Iterator[Lookup]:
+    networks = list(source.addresses)
+    has_ipv6 = any(model.networks[each].has_ipv6 for each in networks) and not model.setup.emulated
+    for label, scope, ipv6 in product(labels, ["", *networks], [False, True][: 1 + has_ipv6]):
+        if label != source.name:  # a task also knows its own name on the ingress network
+            found = _candidates(model, placement, source, label, [scope] if scope else networks)
+            answers = [frozenset(one for one in each if (":" in one) == ipv6) for each in found]
+            first = _first(answers, ordered=source.owner != ATTACHED)
+            yield Lookup(source, label, scope, ipv6, first, _codes(found))
+
+
+def _names_of(task: Endpoint) -> tuple[str, ...]:
+    return task.id, task.name, task.name.replace("_", "-").replace(".", "-")
+
+
+def _unknown(source: Endpoint, name: str) -> Lookup:
+    return Lookup(source, "", "", False, (EMPTY,), ("NXDOMAIN",), name)
+
+
+def rare_lookups(model: Model, placement: Placement) -> Iterator[Lookup]:
+    """Yield all names of each task, the names of stacks' services, and names on networks not joined."""
+    labels = [one for each in model.services if each not in SERVICES for one in (each, f"tasks.{each}")]
+    for source in placement.endpoints:
+        yield from _lookups(model, placement, source, labels)
+        for task in (each for each in placement.endpoints if each.owner != ATTACHED):
+            for lookup, name in product(_lookups(model, placement, source, [task.name]), _names_of(task)):
+                yield replace(lookup, spelling=_scoped(name, lookup.scope))
+        for name, network in product(model.services, [*model.networks, "ingress"]):
+            if network not in source.addresses:
+                yield _unknown(source, f"{name}.{network}")
+
+
+def lookups_of_starting(task: Endpoint, placement: Placement) -> Iterator[Lookup]:
+    """Yield the lookups that find a task before it is healthy, with the addresses that they must include."""
+    for network, addresses in task.addresses.items():
+        own = frozenset(addresses[:1])
+        everyone = own.union(each.addresses[network][0] for each in placement.of(task.owner))
+        yield Lookup(task, f"tasks.{task.owner}", network, ":" in addresses[0], (everyone,))
+        for source in (each for each in placement.endpoints if network in each.addresses):
+            yield Lookup(source, task.id, network, ":" in addresses[0], (own,))
+
+
+def lookups_of_ended(ended: Iterable[Endpoint], placement: Placement) -> Iterator[Lookup]:
+    """Yield the former neighbours' lookups of each name that no successor has taken."""
+    for task, source in product(ended, placement.endpoints):
+        if task.owner != ATTACHED and task.addresses.keys() & source.addresses.keys():
+            yield from (
+                _unknown(source, e) for e in ([task.id] if placement.of(task.name) else _names_of(task))
+            )
 
 
 def _codes(found: list[list[str]]) -> tuple[str, ...]:
@@ -112,7 +181,7 @@ def answer_of_own_servers(client: str, traits: frozenset[str]) -> Answer:
     """
     if "denied" not in traits:
         return frozenset([client])
-    return frozenset([OUTSIDE_ADDRESS]) if "mixed" in traits and "internal" not in traits else _EMPTY
+    return frozenset([OUTSIDE_ADDRESS]) if "mixed" in traits and "internal" not in traits else EMPTY
 
 
 def _owners(model: Model, label: str) -> list[str]:
@@ -148,4 +217,4 @@ def _candidates(
 def _first(answers: list[Answer], *, ordered: bool) -> tuple[Answer, ...]:
     """Return the first answer. The manual leaves open whether one without addresses hides the next."""
     last = next((at for at, each in enumerate(answers) if each and ordered), len(answers))
-    return tuple(dict.fromkeys(answers[: last + 1])) or (_EMPTY,)
+    return tuple(dict.fromkeys(answers[: last + 1])) or (EMPTY,)

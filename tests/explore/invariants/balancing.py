@@ -1,0 +1,68 @@
+"""Invariants of the choice among a service's tasks (docs/network-reference.md, "Load balancing")."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from math import sqrt
+from typing import Final
+
+from tests.explore.invariants.evidence import Evidence
+from tests.explore.invariants.packets import send
+from tests.explore.model.excuses import Harm
+from tests.explore.model.history import Round
+from tests.explore.model.judge import Judge
+from tests.explore.model.routes import Route, all_routes
+from tests.explore.model.state import Endpoint
+from tests.explore.model.transitions import Choices
+
+_CONNECTIONS: Final = 600
+_DEVIATIONS: Final = 6
+"""A fair choice is further from the mean in fewer than one of 10^8 cases."""
+
+
+def only_serving_tasks_are_chosen(evidence: Evidence) -> Iterator[str]:
+    """Balancers and names omit starting and stopping tasks, and balancers keep to their locality."""
+    choices = Choices(evidence.round, evidence.phases.times)
+    for probe in evidence.rulings():
+        yield from (f"{probe.target}: {each}" for each in choices.mistakes(probe.result()))
+
+
+def _is_undisturbed(round_: Round, route: Route, *servers: Endpoint) -> bool:
+    paths = (Judge(round_).path(route, round_.life(each)) for each in servers)
+    return not any(round_.excuses_on(Harm.LOSS | Harm.HIDDEN | Harm.DEMOTED, each) for each in paths)
+
+
+def balancers_are_even(evidence: Evidence) -> Iterator[str]:
+    """A balancer gives its tasks equal shares. One whose tasks have just changed is tried first."""
+    round_, model = evidence.round.aftermath(), evidence.round.model
+    if model.setup.emulated or model.setup.qemu:  # so many connections take too long there
+        return
+    routes = [
+        e
+        for e in all_routes(model, round_.after)
+        if e.protocol == "tcp" and e.service and len(e.preferred(model)) > 1 and e.verdict(model).passes
+    ]
+    old, shrunk = evidence.round.before.ids(), {each.owner for each in evidence.round.ended}
+    changed = shrunk | {each.owner for each in round_.after.endpoints if each.id not in old}
+    likely = [each for each in routes if each.service in changed and each.source.id in old]
+    for route in evidence.sample(likely or routes, 1):
+        if _is_undisturbed(round_, route, *route.servers):
+            counts = Counter(e.reply.split()[0] for e in send(evidence, [route] * _CONNECTIONS) if e.reply)
+            shares = {str(each): counts[each.id] for each in route.preferred(model)}
+            mean = counts.total() / len(shares)
+            evidence.counts["balancers weighed"] += 1
+            if any(abs(e - mean) > _DEVIATIONS * sqrt(mean - mean / len(shares)) for e in shares.values()):
+                yield f"{route}: the shares are {shares}"
+
+
+def udp_flows_keep_their_task(evidence: Evidence) -> Iterator[str]:
+    """A flow in use stays with a sound task, whatever happens to the service's others."""
+    round_ = evidence.round
+    evidence.traffic.finish()
+    for each in (e for e in evidence.connections if e.moved_to and e.route.service):
+        route = each.route
+        if len(route.outcomes(round_.models)) == 1 and _is_undisturbed(round_, route, each.server):
+            is_local = each.server.host == (route.via or route.source.host)
+            if is_local or not any(e.services[route.service].prefers_node for e in round_.models):
+                yield f"{route}, open to {each.server}: moved to {each.moved_to}"
