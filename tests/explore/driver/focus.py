@@ -25,6 +25,9 @@ class Focus:
         self._first = self._model = swarm.model
         self._tasks = {each.id for each in swarm.placement.endpoints if each.owner != ATTACHED}
         self._ended: set[str] = set()
+        self._holders = {
+            one: e.id for e in swarm.placement.endpoints for each in e.addresses.values() for one in each
+        }
         self._is_moot = cache(self._find_moot)
         self._near: dict[tuple[str, str], list[list[Target]]] = {}
 
@@ -39,7 +42,9 @@ class Focus:
         if changing := self._phases.changing():
             if (place := random.choice(changing)) not in self._near:
                 self._near[place] = self._groups_near(set().union(*groups), *place)
-            yield from (e for e in map(self._draw, filter(None, self._near[place])) if not self._is_moot(e))
+            yield from (
+                e for e in map(self._draw, filter(None, self._near[place])) if e.source.id not in self._ended
+            )
 
     def _draw(self, group: Sequence[Target]) -> Target:
         drawn = random.choices(group, k=_DRAWS)
@@ -67,11 +72,13 @@ class Focus:
         if target.source.id in self._ended:
             return True
         if isinstance(target, Lookup):
+            if target.answers[0] and self._ended.issuperset(map(self._holders.get, target.answers[0])):
+                return True
             stopped = (e.host for e in model.faults if (e.kind, e.daemon) == (Kind.STOPPED, "worker"))
             return target.source.host in stopped or target.basis(model) != target.basis(self._first)
         if any(
             each.kind is Kind.OFF and each.host in (target.source.host, target.via) for each in model.faults
         ):
             return True
-        has_ended = not target.service and all(each.id in self._ended for each in target.servers)
+        has_ended = all(each.id in self._ended for each in target.servers)
         return has_ended or target.verdict(model) is Verdict.UNDEFINED

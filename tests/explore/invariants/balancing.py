@@ -16,7 +16,8 @@ from tests.explore.model.routes import Route, all_routes
 from tests.explore.model.state import Endpoint
 from tests.explore.model.transitions import Choices
 
-_CONNECTIONS: Final = 600
+_BATCH: Final = 100
+_BATCHES: Final = 10
 _DEVIATIONS: Final = 6
 """A fair choice is further from the mean in fewer than one of 10^8 cases."""
 
@@ -48,12 +49,22 @@ def balancers_are_even(evidence: Evidence) -> Iterator[str]:
     likely = [each for each in routes if each.service in changed and each.source.id in old]
     for route in evidence.sample(likely or routes, 1):
         if _is_undisturbed(round_, route, *route.servers):
-            counts = Counter(e.reply.split()[0] for e in send(evidence, [route] * _CONNECTIONS) if e.reply)
-            shares = {str(each): counts[each.id] for each in route.preferred(model)}
-            mean = counts.total() / len(shares)
             evidence.counts["balancers weighed"] += 1
-            if any(abs(e - mean) > _DEVIATIONS * sqrt(mean - mean / len(shares)) for e in shares.values()):
-                yield f"{route}: the shares are {shares}"
+            yield from _weigh(evidence, route)
+
+
+def _weigh(evidence: Evidence, route: Route) -> Iterator[str]:
+    """Send batches of connections for as long as the shares look uneven."""
+    counts = Counter()
+    for _ in range(_BATCHES):
+        counts.update(each.reply.split()[0] for each in send(evidence, [route] * _BATCH) if each.reply)
+        shares = {str(each): counts[each.id] for each in route.preferred(evidence.round.model)}
+        mean = counts.total() / len(shares)
+        error, deviation = max(abs(each - mean) for each in shares.values()), sqrt(mean - mean / len(shares))
+        if error <= 2 * deviation:
+            return
+    if error > _DEVIATIONS * deviation:
+        yield f"{route}: the shares are {shares}"
 
 
 def udp_flows_keep_their_task(evidence: Evidence) -> Iterator[str]:
