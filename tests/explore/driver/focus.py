@@ -10,7 +10,7 @@ from typing import Final
 from tests.explore.driver.phases import Phases
 from tests.explore.driver.swarm import Swarm
 from tests.explore.model.access import Verdict
-from tests.explore.model.names import Lookup
+from tests.explore.model.names import Lookup, rare_lookups
 from tests.explore.model.routes import Route
 from tests.explore.model.state import ATTACHED, Kind
 
@@ -28,6 +28,8 @@ class Focus:
         self._holders = {
             one: e.id for e in swarm.placement.endpoints for each in e.addresses.values() for one in each
         }
+        self._rare = [each for each in rare_lookups(swarm.model, swarm.placement) if all(each.answers)]
+        self._obsolete: list[Lookup] = []
         self._is_moot = cache(self._find_moot)
         self._near: dict[tuple[str, str], list[list[Target]]] = {}
 
@@ -37,6 +39,13 @@ class Focus:
         if state[0] is not self._model or state[1] != self._ended:
             self._model, self._ended = state
             self._is_moot.cache_clear()
+            self._obsolete = [
+                e for e in self._rare if self._names_ended(e) and e.source.id not in self._ended
+            ]
+        if self._rare:
+            yield self._draw(self._rare)
+        if self._obsolete and random.random() < 0.3:  # for `ended_endpoints_stay_gone`
+            yield random.choice(self._obsolete)
         for group in filter(None, groups):
             yield from (self._draw(group) for _ in range(count))
         if changing := self._phases.changing():
@@ -66,13 +75,16 @@ class Focus:
             [each for each in lookups if each.source.owner == name],
         ]
 
+    def _names_ended(self, lookup: Lookup) -> bool:
+        return bool(lookup.answers[0]) and self._ended.issuperset(map(self._holders.get, lookup.answers[0]))
+
     def _find_moot(self, target: Target) -> bool:
         """Report whether almost any result would be excused."""
         model = self._model
         if target.source.id in self._ended:
             return True
         if isinstance(target, Lookup):
-            if target.answers[0] and self._ended.issuperset(map(self._holders.get, target.answers[0])):
+            if self._names_ended(target):
                 return True
             stopped = (e.host for e in model.faults if (e.kind, e.daemon) == (Kind.STOPPED, "worker"))
             return target.source.host in stopped or target.basis(model) != target.basis(self._first)

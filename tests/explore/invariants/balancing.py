@@ -16,8 +16,8 @@ from tests.explore.model.routes import Route, all_routes
 from tests.explore.model.state import Endpoint
 from tests.explore.model.transitions import Choices
 
-_BATCH: Final = 100
-_BATCHES: Final = 10
+_BATCH: Final = 150
+_BATCHES: Final = 8
 _DEVIATIONS: Final = 6
 """A fair choice is further from the mean in fewer than one of 10^8 cases."""
 
@@ -61,10 +61,10 @@ def _weigh(evidence: Evidence, route: Route) -> Iterator[str]:
         shares = {str(each): counts[each.id] for each in route.preferred(evidence.round.model)}
         mean = counts.total() / len(shares)
         error, deviation = max(abs(each - mean) for each in shares.values()), sqrt(mean - mean / len(shares))
-        if error <= 2 * deviation:
+        if error > _DEVIATIONS * deviation:
+            yield f"{route}: the shares are {shares}"
+        if not 1.7 * deviation < error <= _DEVIATIONS * deviation:
             return
-    if error > _DEVIATIONS * deviation:
-        yield f"{route}: the shares are {shares}"
 
 
 def udp_flows_keep_their_task(evidence: Evidence) -> Iterator[str]:
