@@ -46,6 +46,7 @@ class Judge:
         self._round = round_
         self._limit_s = round_.pace.limit_s
         self._on = cache(round_.excuses_on)
+        self._lives_of, self.path = cache(round_.lives_of), cache(self._path)
         self._verdicts = cache(lambda route: [route.outcomes([each]).pop() for each in round_.models])
         self._bases = cache(lambda lookup: [lookup.basis(each) for each in round_.models])
 
@@ -57,7 +58,7 @@ class Judge:
             e for e in self._on(harm, path) if e.cause.began <= result.finished and result.sent <= e.until
         ]
 
-    def path(self, route: Route, server: Life) -> Path:
+    def _path(self, route: Route, server: Life) -> Path:
         model = self._round.model
         network = model.ingress if route.overlay == "ingress" else model.networks.get(route.overlay)
         encrypted = route.encrypted or bool(network and network.encrypted)
@@ -107,7 +108,7 @@ class Judge:
         return Ruling("" if excuses else "no answer", excuses)
 
     def _servers(self, owner: str, result: Result) -> list[Life]:
-        return [each for each in self._round.lives_of(owner) if each.created <= result.finished]
+        return [each for each in self._lives_of(owner) if each.created <= result.finished]
 
     def _balanced_loss(self, paths: Sequence[Path], result: Result) -> list[Excuse]:
         excuses, has_sure = [], any(self.is_sure(each, result) for each in paths)
