@@ -20,8 +20,10 @@ is_task, state, since = "SLOT" in os.environ, "starting", time.monotonic()
 def report(phase, at):
     words = [os.environ[each].split()[0] for each in ("SWARMNET_TASK_ID", "SLOT", "NODE")]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-        if not sock.connect_ex("/mnt/phases"):
-            sock.send(" ".join([*words, phase, str(at)]).encode())
+        try:
+            sock.sendto(" ".join([*words, phase, str(at)]).encode(), socket.MSG_DONTWAIT, "/mnt/phases")
+        except OSError:  # a busy explorer must not delay the replies
+            return
 
 
 def linger(*_):
