@@ -368,3 +368,26 @@ def test_connection_of_a_removed_backend_does_not_capture_the_next_from_its_port
             client.sendall(b"x")
             assert select.select([accepted], [], [], TIMEOUT_S)[0]
             assert accepted.recv(1) == b"x"
+
+
+def test_open_connection_outlasts_the_absence_of_its_backend(swarm: Swarm) -> None:
+    """After a restore, a worker knows no endpoint of a peer until the operator has accepted that peer."""
+    two, state = swarm.two, unfiltered(wanted(swarm, swarm.two))
+    mesh, *tasks = state.sandboxes
+
+    def balance_to(host, networks):
+        port = MeshPort("tcp", PUBLISHED, TASK_PORT, addresses(host, SHOP))
+        two.apply(replace(state, networks=networks, sandboxes=(replace(mesh, ports=(port,)), *tasks)))
+        two.run(two.datapath.reconcile())
+
+    balance_to(swarm.one, state.networks)
+    with (
+        bound(swarm.one, SHOP, "0.0.0.0", TASK_PORT, socket.SOCK_STREAM) as server,
+        swarm.client.here(lambda: socket.create_connection((two.address, PUBLISHED), TIMEOUT_S)) as client,
+        server.accept()[0] as accepted,
+    ):
+        balance_to(two, tuple(replace(each, endpoints=()) for each in state.networks))
+        balance_to(two, state.networks)
+        client.sendall(b"x")
+        accepted.settimeout(TIMEOUT_S)
+        assert accepted.recv(1) == b"x"

@@ -112,9 +112,7 @@ class _Network:
         highest = max((each.number for each in listed + self._local[ip]), default=-1)
         winners = [each for each in listed if each.number == highest]
         if previous is not None and any(_is_same(each, previous.endpoint) for each in winners):
-            previous = (
-                None  # a restore lowers the number of an endpoint that was signed again since the backup
-            )
+            previous = None  # a restore lowers the number of an endpoint that was signed again
         if previous is not None and previous.endpoint.number > highest and may_retain(previous):
             self.retained[ip] = previous
         elif winners:

@@ -54,6 +54,7 @@ _SOURCE_V6, _DESTINATION_V6 = 3, 4
 NUMBER, SOURCE_PORT, DESTINATION_PORT = 1, 2, 3
 _BY_PROTOCOL, _BY_PORT = 1 << 3, 1 << 5
 _ZONE: Final = 3
+PROTOCOL_STATE, TCP, STATE, TCP_ESTABLISHED = 4, 1, 1, 3
 _STATUS, _NAT_SOURCE, _TIMEOUT, _NAT_DESTINATION = 3, 6, 7, 13
 _NAT_ADDRESS, _NAT_PORTS, _NAT_ADDRESS_V6, _NAT_PORT = 1, 3, 4, 1
 _CONFIRMED, _TRANSLATED, _FIXED_TIMEOUT = 1 << 3, 1 << 5, 1 << 10
@@ -180,7 +181,8 @@ def delete_tcp_connections(netlink: Netlink, backends: Collection[str]) -> None:
     """Delete the TCP entries that are translated to `backends`, which no longer exist.
 
     Without its backend a connection cannot finish closing. Its entry would stay for minutes or days, and send
-    the client's next connection from the same port to the missing address.
+    the client's next connection from the same port to the missing address. An established connection stays,
+    because its client still holds the port, and its backend returns if only its node was shut out.
     """
     for family in () if _has_none() else set(map(family_of, backends)):
         gone = {packed(each) for each in backends if family_of(each) == family}
@@ -191,7 +193,8 @@ def delete_tcp_connections(netlink: Netlink, backends: Collection[str]) -> None:
             reply = attributes(entry[REPLY])
             backend = bytes(attributes(reply[ADDRESSES])[_ADDRESS_KINDS[family][0]])
             is_tcp = attributes(reply[PROTOCOL])[NUMBER][0] == socket.IPPROTO_TCP
-            if is_tcp and backend in gone and _has_status(entry, _TRANSLATED):
+            is_closing = is_tcp and tcp_state(entry) != TCP_ESTABLISHED
+            if is_closing and backend in gone and _has_status(entry, _TRANSLATED):
                 deletions.append(Message(DELETE, header(family) + nested(ORIGINAL, bytes(entry[ORIGINAL]))))
         netlink.batch(deletions)
 
@@ -215,6 +218,11 @@ def _delete_stale(
                 stale.append(_reply_only_copy(family, entry))
     netlink.batch(returned + stale)
     return [flow for _, flow, _ in flows]
+
+
+def tcp_state(entry: Mapping[int, memoryview]) -> int:
+    """Return the state of a TCP entry, or 0 if the kernel lists none."""
+    return attributes(attributes(entry[PROTOCOL_STATE])[TCP])[STATE][0] if PROTOCOL_STATE in entry else 0
 
 
 def _has_status(entry: Mapping[int, memoryview], bit: int) -> bool:

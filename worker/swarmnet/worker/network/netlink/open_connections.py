@@ -31,11 +31,11 @@ from swarmnet.worker.network.netlink.netlink import (
 
 End: TypeAlias = tuple[bytes, bytes]
 """A packed address and port."""
-_STATUS, _PROTOCOL_STATE, _TIMEOUT = 3, 4, 7
-_TCP, _STATE, _FLAGS, _REPLY_FLAGS = 1, 1, 4, 5
+_STATUS, _TIMEOUT = 3, 7
+_FLAGS, _REPLY_FLAGS = 4, 5
 _OPEN: Final = range(2, 6)
 """The TCP states from SYN received to half-closed."""
-_ESTABLISHED, _NO_WINDOW_CHECKS, _SEEN_AND_ASSURED, _IDLE_S = 3, b"\x08\x08", 0b1110, 2_000_000
+_NO_WINDOW_CHECKS, _SEEN_AND_ASSURED, _IDLE_S = b"\x08\x08", 0b1110, 2_000_000
 
 
 class Connection(NamedTuple):
@@ -82,10 +82,7 @@ def track(netlink: Netlink, connections: Sequence[Connection]) -> None:
 def _connections(parts: dict[int, memoryview], own: bytes) -> Iterator[Connection]:
     protocol, source, destination = _ends(parts[ct.ORIGINAL])
     if protocol == socket.IPPROTO_TCP:
-        state = (
-            attributes(attributes(parts[_PROTOCOL_STATE])[_TCP])[_STATE][0] if _PROTOCOL_STATE in parts else 0
-        )
-        if state not in _OPEN:
+        if ct.tcp_state(parts) not in _OPEN:
             return
     elif protocol != socket.IPPROTO_UDP or _TIMEOUT not in parts:
         return
@@ -113,7 +110,7 @@ def _header(connection: Connection) -> bytes:
 def _entry(connection: Connection) -> Message:
     protocol, client, server, timeout = connection
     flags = (attribute(each, _NO_WINDOW_CHECKS) for each in (_FLAGS, _REPLY_FLAGS))
-    state = nested(_PROTOCOL_STATE, nested(_TCP, u8(_STATE, _ESTABLISHED), *flags))
+    state = nested(ct.PROTOCOL_STATE, nested(ct.TCP, u8(ct.STATE, ct.TCP_ESTABLISHED), *flags))
     return Message(
         ct.NEW,
         _header(connection)
