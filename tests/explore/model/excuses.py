@@ -248,6 +248,8 @@ TABLE: Final = (
         "policy-reference.md#guarantees-and-limits", hinders_manager),
     Row("gossip key restored", (Change.COMMAND,), Harm.DEMOTED | Harm.LAG, to_other_host, APPLIED,
         "recovery.md#restore", verb("swarm restore")),
+    Row("workers not accepted", (Change.COMMAND,), _DEAD, to_other_host, APPLIED, "recovery.md#restore",
+        lambda cause: verb("swarm restore")(cause) and "--keep-workers" not in cause.line),
     Row("keys restored", (Change.COMMAND,), Harm.LOSS, in_encrypted_tunnel, APPLIED,
         "recovery.md#restore", verb("swarm restore")),
     Row("engine down", (Change.ENGINE_DOWN,), Harm.LOSS | _NO_DNS, through_engine, APPLIED, "docker.md"),

@@ -116,7 +116,9 @@ class Round:
         since = self.may_be_down_from(host)
         yield (down := Cause(Change.DOWN, since, since, self.applied, host))
         for life in self.lives.values():
-            if life.host == host and life.gone < inf and self.may_replace(life.owner, host):
+            changes = self.model.changes
+            is_unwanted = life.owner in changes.replaced or (life.owner, host) in changes.barred
+            if life.host == host and life.gone < inf and (is_unwanted or self.may_replace(life.owner, host)):
                 began = max(since, min(life.wanted, life.alive))
                 yield Cause(Change.ORPHANED, began, life.gone, self.applied, host, life.id)
         for network in filter(self._is_rekeyed, [*self.models[0].networks, "ingress"]):
