@@ -25,9 +25,12 @@ def test_restore_undoes_all_but_encryption():
     assert (set(model.services), model.changes.replaced) == ({"sa", "sb"}, {"sb", "sc"})
 
 
-def test_restore_excuses_only_encrypted_tunnels():
+def test_restore_that_keeps_workers_excuses_only_encrypted_tunnels():
     model = model_after("swarm backup; managers away")
-    steps = [Step(0, 0, model), Step(1, 2, plans.after(model, line := "swarm restore m1"), line)]
+    steps = [
+        Step(0, 0, model),
+        Step(1, 2, plans.after(model, line := "swarm restore m1 --keep-workers"), line),
+    ]
     (excuse,) = (each for each in opened_by(of_commands(steps), 5, 1) if Harm.LOSS in each.row.harm)
     one, other = Life("a", "sa", "w1"), Life("b", "sa", "w2")
     paths = Path(one, other, "", "n1", True), Path(one, other, "", "n1"), Path(one, one, "", "n1", True)

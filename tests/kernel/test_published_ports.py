@@ -390,6 +390,22 @@ def test_published_port_is_withdrawn_when_gossip_moves_to_it(hosts: tuple[Host, 
     assert refused == {task_id(one): "port 7947/udp not published here: it is reserved for gossip"}
 
 
+def test_change_of_ports_spares_a_tasks_flow_to_the_same_port_of_another_host(hosts) -> None:
+    one, two, outside = hosts
+    port = HostPort("udp", 5514, 514)
+    one.apply(publishing(one, two, port))
+    create = partial(socket.socket, type=socket.SOCK_DGRAM)
+    with outside.here(create) as server, one.run(one.datapath.run_in_sandbox(task_id(one), create)) as client:
+        server.bind(("", 5514))
+        for each in server, client:
+            each.settimeout(TIMEOUT_S)
+        client.sendto(b"request", (outside.address, 5514))
+        _, sender = server.recvfrom(99)
+        one.apply(publishing(one, two, port, HostPort("tcp", 8080, 80)))
+        server.sendto(b"reply", sender)
+        assert client.recv(99) == b"reply"
+
+
 HALF_CLOSED = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
 
 

@@ -33,7 +33,8 @@ from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.nat.port_owners import forwarded_ports, is_taken
 from swarmnet.worker.network.nat.relays import Relays
 from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, delete_udp_flows_from
-from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
+from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.netlink.rtnetlink import list_addresses
 
 log = structlog.get_logger()
 
@@ -296,10 +297,16 @@ def _delete_stale_flows(
     `address` is the data path address.
     """
     ends = {(each.number, ":" in each.address): each for each in forwards if each.protocol == "udp"}
+    with closing(Netlink(NETLINK_ROUTE)) as netlink:
+        listed = (*list_addresses(netlink), *list_addresses(netlink, link_local=True)) if ends else ()
+    own = {each.address.partition("/")[0] for each in listed}
 
     def is_stale(flow: Flow) -> bool:
         """Report whether a UDP flow's NAT translation differs from the one that a new flow would get."""
         reply_source = flow.reply_source, flow.target
+        is_local = flow.destination in own or flow.destination.startswith("127.")
+        if not is_local and flow.reply_source == flow.destination:
+            return False  # it goes to the same port of another host
         end = ends.get((flow.number, ":" in flow.destination))
         to_tunnels = (flow.destination, flow.number) == (address, ESP_IN_UDP_PORT)
         is_tunnel = to_tunnels and steered.takes(flow.source, flow.source_port)
