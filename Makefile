@@ -100,7 +100,7 @@ Inject faults:
   explore-docker          The same with a current Docker engine, its crashes and its restarts
   hitless                 Rotate keys under traffic and faults, without loss [ROTATIONS=1000 SEED=1]
   kills                   Kill the data path during changes [KILLS=200 SEED=1]
-  soak                    Run a swarm under churn [MINUTES=60 SEED="1 2 3"]
+  soak                    Run a swarm under churn [MINUTES=10 SEED="1 2 3"]
   upgrade                 Upgrade node by node under traffic, without loss [FROM=0.2.0 or a commit]
 
 Benchmark (prints JSON lines):

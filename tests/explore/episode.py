@@ -239,8 +239,10 @@ class Episode:
         for each in self.evidence.connections:
             each.sock.close()
         self.evidence.connections = []
-        model = self.swarm.model
-        lines = list(map(ending, model.containers))
+        model, lines = self.swarm.model, []
+        for host, daemon in sorted(model.outdated, key=lambda each: each[::-1]):  # managers first
+            lines += f"upgrade {host} {daemon}", f"start {host} {daemon}", "settle"
+        lines += map(ending, model.containers)
         lines += [f"service rm {each}" for each in model.services]
         lines += [f"job rm {each}" for each in model.jobs]
         lines += [f"files rm {each}" for each in model.files]
