@@ -365,7 +365,7 @@ def _view(state: State, service: types.Service) -> control.ServiceView:
     wanted = [task for task in wanted if not task.unreachable]  # a global service does not wait for these
     if is_job(service.spec):
         done = jobs.completed(service, tasks)
-        unfinished = sum(task.state != types.TASK_STATE_COMPLETE for task in wanted)
+        unfinished = sum(jobs.is_unfinished(task, state.get(types.Node, task.node_id)) for task in wanted)
         left = service.spec.replicas - done if service.spec.replicas else unfinished
         return control.ServiceView(
             service=service,

@@ -179,3 +179,16 @@ async def test_options_that_do_not_apply_to_the_mode_are_refused(api: Control) -
         await create_service(max_concurrent=2)(api)
     with pytest.raises(InvalidArgument, match="replicas can only be used"):
         await create_service(mode=types.SERVICE_MODE_GLOBAL_JOB, replicas=2)(api)
+
+
+async def test_global_job_does_not_wait_for_a_node_that_was_drained_by_force(api, store):
+    await create_service(mode=types.SERVICE_MODE_GLOBAL_JOB, replicas=0)(api)
+    local.settle(store.state, *ALL)
+    drained, *others = running(store.state)
+    for each in others:
+        end(store.state, each)
+    for availability, wanted in ((types.AVAILABILITY_DRAIN, 0), (types.AVAILABILITY_ACTIVE, 1)):
+        request = control.UpdateNodeRequest(ref=drained, availability=availability, force=not wanted)
+        await api.UpdateNode(request, NO_CONTEXT)
+        local.settle(store.state, *ALL)
+        assert await counts(api) == (0, wanted, len(others))

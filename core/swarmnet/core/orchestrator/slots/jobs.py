@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import max_concurrent
 from swarmnet.core.orchestrator.restarts import may_restart
+from swarmnet.core.orchestrator.slots.nodes import may_keep
 from swarmnet.core.orchestrator.slots.updates import Slot
 from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
 from swarmnet.core.text.timestamps import stamp
@@ -41,6 +42,13 @@ def due(service: types.Service, slots: Sequence[Slot]) -> list[Slot]:
     if service.spec.mode == types.SERVICE_MODE_REPLICATED_JOB:
         free = free[: max(0, max_concurrent(service.spec) - len(active))]
     return active + free
+
+
+def is_unfinished(task: types.Task, node: types.Node | None) -> bool:
+    """Report whether a global job still lacks this task's result. It does not wait for a drained node."""
+    if task.state == types.TASK_STATE_ORPHANED or task.host_restarted:
+        return node is not None and may_keep(node, task.spec)
+    return task.state != types.TASK_STATE_COMPLETE
 
 
 def completed(service: types.Service, tasks: Iterable[types.Task]) -> int:
