@@ -105,6 +105,9 @@ class FakeExecutor:
     def claims(self) -> Mapping[str, Claim]:
         return {}
 
+    def unhealthy(self) -> set[str]:
+        return set()
+
     def is_alive(self, task_id: str) -> bool:
         return task_id in self._known
 

@@ -299,4 +299,5 @@ async def test_unhealthy_task_fails(bench: Bench) -> None:
     check = types.HealthCheck(test=["CMD-SHELL", "echo not well; exit 1"], retries=1)
     check.interval.FromMilliseconds(200)
     bench.start("sleep", "600", grace_s=0, service_spec=types.ServiceSpec(health=check))
+    await bench.until(lambda: bench.containers.unhealthy() == {TASK})
     assert "not well" in (await bench.reached(types.TASK_STATE_FAILED)).message

@@ -69,7 +69,7 @@ class Choices:
         """Return for how long the task may be chosen after its stop signal."""
         path, round_ = self._path(task, result), self._round
         doubts = self._judge.open(Harm.LAG | Harm.FROZEN | Harm.LOSS, path, result)
-        if any(each.cause.subject != task.id for each in doubts) or task.wanted > result.sent:
+        if any(each.cause.subject != task.id for each in doubts):
             return inf
         # A datagram may have the port of an earlier flow, which moves a moment later.
         is_new = isinstance(result.target, Lookup) or result.target.protocol == "tcp"

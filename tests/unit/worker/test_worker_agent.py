@@ -186,6 +186,9 @@ class Tasks:
     def statuses(self) -> Mapping[str, dispatcher.TaskStatus]:
         return dict(self.known)
 
+    def unhealthy(self) -> set[str]:
+        return set()
+
     def is_alive(self, task_id: str) -> bool:
         status = self.known.get(task_id)
         return status is not None and status.state <= types.TASK_STATE_RUNNING

@@ -126,6 +126,10 @@ class Executors:
     def is_alive(self, task_id: str) -> bool:
         return any(each.is_alive(task_id) for each in self._all)
 
+    def unhealthy(self) -> set[str]:
+        """Return the ids of the tasks that must get no more clients, because of their health checks."""
+        return {id_ for each in self._all for id_ in each.unhealthy()}
+
     def has_exited(self, task_id: str) -> bool:
         """Report whether a process task has exited, even if its end is held back for a host shutdown."""
         return self._processes.has_exited(task_id)

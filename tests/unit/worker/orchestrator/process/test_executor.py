@@ -568,6 +568,26 @@ async def test_task_runs_once_healthy_and_fails_when_unhealthy(bench: Bench, fla
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it is ill"
 
 
+@pytest.mark.parametrize("adopted", [False, True])
+async def test_unhealthy_task_is_known_during_its_grace_period(bench, flag, adopted):
+    flag.put()
+    program = "trap '' TERM; until [ -e /run/flags/end ]; do sleep 0.05; done"
+    bench.start("sh", "-c", program, health=health(flag.check, interval=0.1), mounts=flag.mounts)
+    try:
+        await bench.reached(types.TASK_STATE_RUNNING)
+        if adopted:
+            await bench.executor.close()
+            bench.executor = bench.make()
+            await bench.executor.adopt()
+        assert not bench.executor.unhealthy()
+        flag.take()
+        await bench.until(lambda: bench.executor.unhealthy() == {TASK})
+        assert bench.status().state == types.TASK_STATE_RUNNING
+    finally:
+        await asyncio.to_thread(Path(flag.mounts[0].source, "end").touch)
+    await bench.reached(types.TASK_STATE_FAILED)
+
+
 async def test_health_check_runs_in_the_images_root(bench: Bench, mini: Path) -> None:
     check = health("", interval=0.1)
     check.test[:] = ["CMD", "sh", "-c", "test ! -e /etc/passwd"]

@@ -56,6 +56,7 @@ from swarmnet.worker.orchestrator.process.exec_process import timeout_error
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.process.taskdir import HOST_RESTARTED, booted_at
 from swarmnet.worker.orchestrator.shim.health import MAX_OUTPUT_BYTES
+from swarmnet.worker.orchestrator.shim.supervision import WITHDRAWAL_S
 from swarmnet.worker.threads import Threads
 
 log = structlog.get_logger()
@@ -153,6 +154,9 @@ class EngineContainers:
     def is_alive(self, task_id: str) -> bool:
         run = self._runs.get(task_id)
         return run is not None and not run.ended.is_set()
+
+    def unhealthy(self) -> set[str]:
+        return {id_ for id_, run in self._runs.items() if run.unhealthy}
 
     def claims(self) -> Mapping[str, Claim]:
         """Return the claims of the live tasks, and of those that may be alive in a silent engine."""
@@ -493,6 +497,8 @@ class EngineContainers:
                     progress.update(starting_message(_check_output(state)), types.TASK_REASON_STARTING)
                 if health == "unhealthy" and not run.stopping:
                     run.unhealthy = f"unhealthy: {_check_output(state)}"
+                    self._changed()
+                    await asyncio.sleep(WITHDRAWAL_S)
                     await run.container.stop()
             await asyncio.sleep(_HEALTH_POLL_S)
 

@@ -166,6 +166,8 @@ class Run:
     launched: bool = False
     """True once a shim may have been started."""
     stopping: bool = False
+    unhealthy: bool = False
+    """True once a task that was healthy has failed its health check, or exited."""
     exited: bool = False
     """True once the shim is gone. During a host shutdown, the status does not show that."""
     forget: bool = False
@@ -206,6 +208,9 @@ class Executor:
     def is_alive(self, task_id: str) -> bool:
         run = self._runs.get(task_id)
         return run is not None and not run.ended.is_set()
+
+    def unhealthy(self) -> set[str]:
+        return {id_ for id_, run in self._runs.items() if run.unhealthy}
 
     def has_exited(self, task_id: str) -> bool:
         run = self._runs.get(task_id)
@@ -450,11 +455,15 @@ class Executor:
         """
         if run.stopping:
             shims.send_signal(run.pidfd, signal.SIGTERM)
-        await self._watch_start(run, ready)
+        status = await self._watch_start(run, ready)
         await self._threads.run(_move_shim_out_of_worker_cgroup, run.directory)
+        if status.alarm:
+            await shims.unhealthy_or_gone(run.pidfd, status)
+            run.unhealthy = True
+            self._changed()
         await shims.readable(run.pidfd)
 
-    async def _watch_start(self, run: Run, ready: int) -> None:
+    async def _watch_start(self, run: Run, ready: int) -> Status:
         """Wait until the task is running, which includes passing its health check, or has ended."""
         with self._report_if_slow(run, "mounting its file systems"):
             while (status := await self._poll_start(run, ready)).state == "starting" and not status.init:
@@ -468,6 +477,7 @@ class Executor:
             self._set_status(run, types.TASK_STATE_RUNNING)
         elif status == UNREADABLE:
             shims.send_signal(run.pidfd, signal.SIGKILL)
+        return status
 
     async def _poll_start(self, run: Run, ready: int) -> Status:
         """Wait briefly for a task's start to finish, and return its status. It is empty if the shim died."""

@@ -20,7 +20,7 @@ import structlog
 
 from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.process.programs import program
-from swarmnet.worker.orchestrator.process.taskdir import Launch, TaskDirectory
+from swarmnet.worker.orchestrator.process.taskdir import Launch, Status, TaskDirectory
 from swarmnet.worker.orchestrator.shim.fork_server import LOCK_FD, READY_FD, SOCKET_FD
 from swarmnet.worker.orchestrator.shim.task_mounts import FILES_FD
 
@@ -51,15 +51,28 @@ def send_signal(pidfd: int, number: signal.Signals) -> None:
             libc.pidfd_send_signal(pidfd, number)
 
 
-async def readable(descriptor: int) -> None:
-    """Wait until a descriptor has data or reaches EOF, or until a pidfd's process exits."""
+async def readable(*descriptors: int) -> None:
+    """Wait until any descriptor has data or reaches EOF, or until a pidfd's process exits."""
     loop = asyncio.get_running_loop()
     ready = loop.create_future()
-    loop.add_reader(descriptor, lambda: None if ready.done() else ready.set_result(None))
     try:
+        for each in descriptors:
+            loop.add_reader(each, lambda: None if ready.done() else ready.set_result(None))
         await ready
     finally:
-        loop.remove_reader(descriptor)
+        for each in descriptors:
+            loop.remove_reader(each)
+
+
+async def unhealthy_or_gone(pidfd: int, status: Status) -> None:
+    """Wait until the shim finds its running task unhealthy, or exits."""
+    with suppress(OSError):  # the shim has just exited
+        alarm = os.open(f"/proc/{status.pid}/fd/{status.alarm}", os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            return await readable(pidfd, alarm)
+        finally:
+            os.close(alarm)
+    return await readable(pidfd)
 
 
 class ShimStarter:

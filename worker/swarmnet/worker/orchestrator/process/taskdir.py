@@ -90,7 +90,8 @@ class Status:
 
     `state` is starting, running or ended. `pid` is the shim's pid and `init` that of its keeper. `error`
     says why the task did not start, and `unhealthy` why it was stopped without a request.
-    `check_output` is that of the last health check of a task that is starting.
+    `check_output` is that of the last health check of a task that is starting. `alarm` is the shim's
+    descriptor of `Supervisor.alarm`, or 0 without a health check and before release 0.6.0.
     """
 
     pid: int = 0
@@ -101,6 +102,7 @@ class Status:
     init: int = 0
     unhealthy: str = ""
     check_output: str = ""
+    alarm: int = 0
 
 
 UNREADABLE: Final = Status(state="unreadable")
@@ -250,6 +252,7 @@ class TaskDirectory:
                 init=int(last.get("init", "0")),
                 unhealthy=last.get("unhealthy", ""),
                 check_output=last.get("check_output", ""),
+                alarm=int(last.get("alarm", "0")),
             )
         except FileNotFoundError:
             return Status()

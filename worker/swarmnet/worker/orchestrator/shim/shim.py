@@ -146,7 +146,7 @@ def main(directory: str, ready: int, lock: int) -> NoReturn:
         keeper, failure = _start_keeper(spec, ready, (out[1], err[1], reports[1]))
 
         def mark_running() -> None:
-            write_status(directory, state="running", init=keeper)
+            write_status(directory, state="running", init=keeper, alarm=supervisor.alarm if spec.check else 0)
             os.close(ready)
 
         def mark_starting(output: str) -> None:

@@ -27,6 +27,8 @@ _IDLE_MS = 100
 """The idle time after which an incomplete line, such as a prompt, is written to the log."""
 MAX_POLL_MS = 3_600_000
 """The cap on one poll(2) timeout. The call accepts at most 24 days, and a grace period may be longer."""
+WITHDRAWAL_S = 1.0
+"""The time in which an unhealthy task leaves DNS and load balancing, before it gets its stop signal."""
 
 
 class Supervisor:
@@ -48,7 +50,10 @@ class Supervisor:
     ) -> None:
         self._init, self._grace_s, self._log = init, grace_s, log
         self._pipes, self._healthy, self._starting = dict(pipes), healthy, starting
-        self._kill_at: float | None = None
+        self._due: dict[int, float] = {}
+        """When each signal that stops the task is to be sent."""
+        self.alarm, self._alarm_input = os.pipe()
+        """A pipe that stays readable once the task is unhealthy. Workers open it through /proc."""
         self._signals = open_signalfd()
         self._poll = select.poll()
         for each in (*pipes, self._signals):
@@ -70,22 +75,18 @@ class Supervisor:
                 elif (code := self._handle_signal()) is not None:
                     self._drain()
                     return code
-            if self._kill_at is not None and time.monotonic() >= self._kill_at:
-                os.kill(self._init, signal.SIGKILL)
-                self._kill_at = None
+            for number in [each for each, at in self._due.items() if at <= time.monotonic()]:
+                os.kill(self._init, number)
+                del self._due[number]
 
     def _timeout_ms(self) -> float | None:
         if self._log.has_partial_line:
             return self._left_ms(_IDLE_MS)
-        return None if self._kill_at is None else self._left_ms(MAX_POLL_MS)
+        return self._left_ms(MAX_POLL_MS) if self._due else None
 
     def _left_ms(self, maximum: float) -> float:
-        """Return `maximum`, or the milliseconds until the task must be killed if that is sooner."""
-        return (
-            maximum
-            if self._kill_at is None
-            else min(max(self._kill_at - time.monotonic(), 0) * 1000 + 1, maximum)
-        )
+        """Return `maximum`, or the milliseconds until the next signal is due if that is sooner."""
+        return min([maximum, *(max(at - time.monotonic(), 0) * 1000 + 1 for at in self._due.values())])
 
     def _read(self, descriptor: int) -> None:
         data = os.read(descriptor, _CHUNK)
@@ -105,7 +106,8 @@ class Supervisor:
             self._starting(report.removeprefix(STARTING).decode(errors="replace"))
         else:
             self.unhealthy = report.decode(errors="replace")
-            self._stop()
+            os.write(self._alarm_input, b"!")
+            self._stop(WITHDRAWAL_S)
 
     def _handle_signal(self) -> int | None:
         """Handle one pending signal. Return the task's exit status if it has exited, and otherwise None."""
@@ -120,10 +122,10 @@ class Supervisor:
             self._stop()
         return None
 
-    def _stop(self) -> None:
-        if self._kill_at is None:
-            os.kill(self._init, signal.SIGTERM)
-            self._kill_at = time.monotonic() + self._grace_s
+    def _stop(self, delay_s: float = 0) -> None:
+        if not self._due:
+            at = time.monotonic() + delay_s
+            self._due = {signal.SIGTERM: at, signal.SIGKILL: at + self._grace_s}
 
     def _drain(self) -> None:
         """Log the output left in the pipes. Do not wait for EOF, as another process may hold them open."""
