@@ -179,7 +179,8 @@ class Judge:
         """Compare a reply with an answer that was right at the last check."""
         lookup, reply = result.target, result.reply or frozenset()
         holders = [e for e in paths if e.server.addresses & expected and e.server.created == -inf]
-        harm = Harm.HIDDEN | Harm.DEMOTED if lookup.is_shared and reply else Harm.HIDDEN
+        # A slot's name is shared too, while its successor starts first.
+        harm = Harm.HIDDEN | Harm.DEMOTED if reply else Harm.HIDDEN
         absences = {each: self.open(harm, each, result) for each in holders}
         excuses = [one for each in absences.values() for one in each]
         required = expected.difference(*(each.server.addresses for each in holders if absences[each]))
