@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator
-from itertools import pairwise
 from math import inf
 from typing import Final
 
@@ -26,8 +25,6 @@ _DELAY_S: Final = 60
 _GRACE_S: Final = 10
 _COMMIT_S: Final = 3
 """By how much an event's time may differ from that of its decision."""
-_RETAINED_S: Final = 120 + 300
-"""How long an ended container's lease lasts if its worker restarts (docs/runtime-reference.md)."""
 _SA: Final = re.compile(r"proto esp spi (0x\w+).*?aead \S+ (0x\w+)")
 
 
@@ -118,8 +115,7 @@ def old_keys_get_their_grace(evidence: Evidence) -> Iterator[str]:
 def only_members_hold_keys(evidence: Evidence) -> Iterator[str]:
     """Exactly the workers with an endpoint on a network are entitled to its key, and all to gossip's."""
     api, model = evidence.swarm.api, evidence.round.model
-    recent = (a.model for a, b in pairwise(evidence.steps) if b.performed > time.monotonic() - _RETAINED_S)
-    retained = {(name, e.host) for each in recent for e in each.containers.values() for name in e.networks}
+    retained = rotations.leases(evidence.steps, time.monotonic())
 
     def wrong() -> Iterator[str]:
         nodes = (each.node for each in api.ListNodes(control.ListNodesRequest()).nodes)

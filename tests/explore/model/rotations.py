@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from tests.explore.model.history import Round
+from tests.explore.model.history import Round, Step
 from tests.explore.model.state import ATTACHED, Endpoint, Kind
 
 GOSSIP: Final = "gossip"
+_RETAINED_S: Final = 300
 _DEPARTURES: Final = ("node rejoin", "node abandon", "node promote", "node demote")
 
 
@@ -43,6 +44,17 @@ def _networks(round_: Round, task: Endpoint) -> list[str]:
     model = round_.models[0]
     names = [each for each in task.addresses if model.networks[each].encrypted]
     return names + ["ingress"] * bool(task.ingress_addresses and model.ingress.encrypted)
+
+
+def leases(steps: Sequence[Step], now: float) -> set[tuple[str, str]]:
+    """Return each network and host that may have a lease, even a retained one (docs/runtime-reference.md)."""
+    ends: dict[tuple[str, str], float] = {}
+    for step, following in pairwise(steps):
+        held = {(name, each.host) for each in step.model.containers.values() for name in each.networks}
+        if step.model.faults:  # each start of a worker retains its leases anew, and a release needs managers
+            held |= {each for each, end in ends.items() if end > step.began}
+        ends |= dict.fromkeys(held, following.performed + _RETAINED_S)
+    return {each for each, end in ends.items() if end > now}
 
 
 def explains(round_: Round, scope: str, reason: str) -> bool:
