@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from tests.explore.actions.action import ACTIONS, Dice
+from tests.explore.actions.services import draw_replacement
 from tests.explore.model.state import Model
 
 Drill = Callable[[Dice, Model], Iterator[str]]
@@ -37,10 +38,26 @@ def revoke(dice: Dice, model: Model) -> Iterator[str]:
     yield from (*endings, rejoin.replace("leave", "evict") if dice.chance(0.5) else rejoin)
 
 
+def interrupt(dice: Dice, model: Model) -> Iterator[str]:
+    """Reboot a host under tasks that their own failure would not restart."""
+    words = f"--network=name={dice.pick(model.networks)} --replicas=3 --check-port --restart-condition=none"
+    yield from (*draw_replacement(dice, model, words)[1], "settle")
+    host = dice.pick(set(model.setup.workers) - set(model.drained))
+    yield from (f"power-off {host}", f"boot {host}")
+
+
+def rotate_twice(dice: Dice, model: Model) -> Iterator[str]:
+    """Request a rotation while a worker holds up the last one, and restart a manager before either ends."""
+    host, manager = dice.pick(model.setup.workers), dice.pick(model.setup.manager_hosts)
+    yield from (f"pause {host} worker", "key rotate --detach", "wait 2", "key rotate --detach")
+    yield from (f"kill {manager} manager", f"start {manager} manager") * dice.chance(0.5)
+
+
 def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
     """Return the drills, each with the number of the random round that it precedes."""
     if model.setup.soak or not rounds:
         return []
     if model.setup.esp:  # these seeds are few and slow, so their drills come early
-        return [(0, restart_alone), (min(1, rounds - 1), revoke)]
-    return [(dice.randrange(rounds), each) for each in (restart_alone, restart_slowly, revoke)]
+        return [(0, rotate_twice), (0, restart_alone), (min(1, rounds - 1), revoke)]
+    drills = restart_alone, restart_slowly, revoke, interrupt, rotate_twice
+    return [(dice.randrange(rounds), each) for each in drills]

@@ -23,10 +23,14 @@ class Due(NamedTuple):
 
 
 def required(round_: Round) -> Iterator[Due]:
-    """Yield the rotations that the round's nodes have surely caused."""
+    """Yield the rotations that the round's requests and nodes have surely caused."""
     tasks, changes = [e for e in round_.before.endpoints if e.owner != ATTACHED], round_.model.changes
     for before, step in pairwise(round_.steps):
         earlier = before.model.changes
+        if step.line.startswith("key rotate"):  # even during another rotation
+            yield Due(
+                step.line.partition("--network=")[2].split(" ")[0] or GOSSIP, step.began, f"`{step.line}`"
+            )
         if step.line.startswith(_DEPARTURES):
             yield Due(GOSSIP, step.began, f"`{step.line}`")
         # A promoted worker's tasks move first, and it then holds no network's key.
