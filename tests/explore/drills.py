@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from tests.explore.actions.action import ACTIONS, Dice
 from tests.explore.actions.services import draw_replacement
-from tests.explore.model.state import Model
+from tests.explore.model.state import SERVICES, STACK, Model, Service
 
 Drill = Callable[[Dice, Model], Iterator[str]]
 
@@ -53,11 +53,46 @@ def rotate_twice(dice: Dice, model: Model) -> Iterator[str]:
     yield from (f"kill {manager} manager", f"start {manager} manager") * dice.chance(0.5)
 
 
+def reverse(dice: Dice, model: Model) -> Iterator[str]:
+    """Turn off or invert the settings that change in place, and restore them in the next round."""
+    restoring = []
+    for name, network in model.networks.items():
+        if dice.chance(0.6):
+            mode = dice.pick(["off", "off", "learn"]) if network.policy == "enforce" else "enforce"
+            yield f"network update {name} --policy={mode}"
+            restoring.append(f"network update {name} --policy={network.policy}")
+    for name, service in model.services.items():
+        if words := [each for each in _reversals(dice, service) if dice.chance(0.5)]:
+            if name in SERVICES and service.stack == STACK and dice.chance(0.5):
+                words.append("--label-add=com.docker.stack.namespace=other")
+            yield " ".join(["service update", name, *words])
+            restoring.append(f"service rollback {name}")
+    yield from ("check", *restoring)
+
+
+def _reversals(dice: Dice, service: Service) -> Iterator[str]:
+    in_mesh = [(key, each) for key, each in service.ports.items() if not each.host_mode]
+    if in_mesh or service.prefers_node:
+        yield f"--endpoint-locality={'any' if service.prefers_node else 'prefer-node'}"
+    else:
+        yield f"--endpoint-mode={'vip' if service.dnsrr else 'dnsrr'}"
+    yield from (f"--publish-rm={key.number}:{each.target}/{key.protocol}" for key, each in in_mesh[1:])
+    for option, rules in (("from", service.allow_from), ("to", service.allow_to)):
+        if rules:
+            yield f"--allow-{option}-rm={dice.pick(rules)}"
+    if service.egress_policy == "enforce":
+        yield f"--egress-policy={dice.pick(['off', 'learn'])}"
+
+
 def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
     """Return the drills, each with the number of the random round that it precedes."""
     if model.setup.soak or not rounds:
         return []
     if model.setup.esp:  # these seeds are few and slow, so their drills come early
         return [(0, rotate_twice), (0, restart_alone), (min(1, rounds - 1), revoke)]
-    drills = restart_alone, restart_slowly, revoke, interrupt, rotate_twice
-    return [(dice.randrange(rounds), each) for each in drills]
+    drills = restart_alone, restart_slowly, revoke, interrupt, rotate_twice, reverse
+    # The first rounds still have the opening's settings.
+    return [
+        (0, reverse),
+        *((dice.randrange(min(rounds, 3) if e is restart_alone else rounds), e) for e in drills),
+    ]

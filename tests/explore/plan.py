@@ -127,6 +127,9 @@ def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> P
     author.add(opening)
     author.add(["key period 60"] * (seed % 4 in (1, 2)))
     author.add(networks.draw_ingress(author.dice, author.model))
+    if seed % 5 in (0, 2, 3) and not setup.soak:
+        for line in workload.dense_opening(author.dice, author.model):
+            author.add([line])
     for verb in ("network create",) * 2 + ("service create",) * 3:
         author.add_any([ACTIONS[verb]])
     for _ in range(3 * setup.engine):
@@ -184,7 +187,7 @@ class _Author:
     def add_trials(self) -> None:
         """Append the trials that the plan lacks, by chance, so that they meet swarms of different ages."""
         for verb in () if self.model.setup.soak else trials.VERBS:
-            if not self._uses[verb] and self.dice.chance(0.2):
+            if not self._uses[verb] and self.dice.chance(0.35):
                 self.add(ACTIONS[verb].draw(self.dice, self.model))
 
     def add_round(self) -> None:

@@ -10,7 +10,17 @@ from tests.explore.actions import rules
 from tests.explore.actions.action import Dice
 from tests.explore.actions.services import draw_mesh_port, draw_replacement
 from tests.explore.model.access import admits
-from tests.explore.model.state import OUTSIDE_ADDRESS, PROTOCOLS, TARGET_PORTS, Model, require
+from tests.explore.model.state import (
+    NETWORKS,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_NAME,
+    PROTOCOLS,
+    SERVICES,
+    STACK,
+    TARGET_PORTS,
+    Model,
+    require,
+)
 
 
 def balanced(model: Model) -> list[str]:
@@ -126,6 +136,45 @@ def _edit_clients(dice: Dice, model: Model) -> Iterator[str]:
         f"target={port.target},mode={'host' if port.host_mode else 'ingress'},"
         f"client-address={'keep' if port.keeps_client else 'default'},from={source},host-ip={port.host_ip}"
     )
+
+
+def dense_opening(dice: Dice, model: Model) -> Iterator[str]:
+    """Yield a swarm in which the settings meet each other, which independent draws would rarely reach."""
+    near, far, inner = dice.sample(NETWORKS, 3)
+    server, client, peer, hermit = dice.sample(SERVICES, 4)
+    shared = "--attachable --opt=policy=enforce" + " --opt=encrypted" * model.setup.esp
+    lanes = " --opt=lanes=2" * model.setup.esp
+    yield f"network create {near} {shared} --subnet=10.5{near[1]}.0.0/27 --subnet=fd00:5{near[1]}::/64"
+    yield from (f"network create {far} {shared}{lanes}", f"network create {inner} --internal")
+
+    def publish(number: int, protocol: str, mode: str, address: str, source: str) -> str:
+        return (
+            f"--publish=published={number},protocol={protocol},target={dice.pick(TARGET_PORTS)},mode={mode},"
+            f"client-address={address},from={source},host-ip=any"
+        )
+
+    one, other = dice.sample(PROTOCOLS, 2)
+    member = f"--label=com.docker.stack.namespace={STACK} --update-parallelism=0"
+    yield (
+        f"service create {server} --replicas=3 --check-often --network=name={near},alias=x "
+        f"--network=name={far} --allow-from={client}:80/{one}@{near} --allow-from={STACK}_*:{other}@{far} "
+        f"--allow-from=@attached:81-90 {publish(8080, one, 'ingress', 'keep', 'any')} "
+        f"{publish(8080, other, 'ingress', 'default', OUTSIDE_ADDRESS)}"
+    ).replace("80/tcp", "80")
+    egress = f"--egress-policy=enforce --allow-to={OUTSIDE_NAME}:81 --allow-to={OUTSIDE_ADDRESS}:80/udp"
+    yield (
+        f"service create {client} --replicas=2 --check-port {member} --network=name={near} "
+        f"--network=name={far} --allow-from=*:79-80 --endpoint-locality=prefer-node "
+        + publish(8081, one, "host", "default", OUTSIDE_ADDRESS)
+        + f" {egress} --allow-to=*.pool.test:80" * (not model.setup.emulated)
+    )
+    yield (
+        f"service create {peer} --replicas=2 {member} --network=name={inner} --network=name={far},alias=x "
+        f"--endpoint-mode=dnsrr --allow-from={peer}"
+    )
+    yield f"service create {hermit} --network=name={inner},alias=y"
+    yield f"network update {near} --allow-from-add={server}:{one}"
+    yield f"container connect b1 {dice.pick(model.setup.workers)} {near}"
 
 
 EDITS: Final = {_edit_sources: 0.5, _edit_destinations: 0.3, _edit_clients: 0.2}

@@ -1,4 +1,4 @@
-"""Trials of scheduling, updates and restarts, on services of their own. Most seeds run both kinds once."""
+"""Trials of scheduling, updates, restarts and names, on services of their own. Most seeds run each once."""
 
 from __future__ import annotations
 
@@ -50,4 +50,20 @@ class TryPacing(_Trials):
         return {"pacing trials": len(SCRIPTS)}
 
 
-VERBS: Final = (TryPlacement.verb, TryPacing.verb)
+class TryNames(_Trials):
+    """`trial names SEED` runs the scripts of invariants/resolving.py."""
+
+    verb = "trial names"
+
+    def perform(self, swarm: Swarm, seed: str) -> dict[str, int]:
+        from tests.explore.driver import trials
+        from tests.explore.invariants.resolving import NETWORK, SCRIPTS
+
+        swarm.settle()
+        swarm.command("network", "create", NETWORK)
+        trials.run(swarm, SCRIPTS, seed, at_once=len(SCRIPTS))
+        swarm.command("network", "rm", NETWORK)
+        return {"name trials": len(SCRIPTS)}
+
+
+VERBS: Final = (TryPlacement.verb, TryPacing.verb, TryNames.verb)

@@ -205,7 +205,7 @@ def _query(name: str, kind: str, edns: bool) -> bytes:
 @lru_cache(maxsize=4096)
 def _addresses(response: bytes) -> Reply:
     message = dns.message.from_wire(response)
-    reply = Reply(each.to_text() for records in message.answer for each in records)
+    reply = Reply(e.to_text() for records in message.answer for e in records if e.rdtype.name != "CNAME")
     reply.code = dns.rcode.to_text(message.rcode())
     reply.ttl_s = max((each.ttl for each in message.answer), default=0)
     return reply
