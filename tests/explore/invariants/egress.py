@@ -34,7 +34,12 @@ def rotating_answers_are_allowed(evidence: Evidence) -> Iterator[str]:
     if model.setup.emulated or not sources:
         return
     for host in model.setup.workers:  # a host loses the route when its address changes
-        swarm.shell(host, f"ip route replace {ROTATING_POOL} via {OUTSIDE_ADDRESS}")
+        command = f"ip route replace {ROTATING_POOL} via {OUTSIDE_ADDRESS}"
+        if host == model.setup.behind_router:
+            with inside(f"{swarm.lab.root()}/run/netns/{host}-router"):
+                subprocess.run(command.split(), check=True)
+        else:
+            swarm.shell(host, command)
     routes, outside = [], placement.hosts[0]
     lookups = (Lookup(each, ROTATING_NAME, "", False, ()) for each in sources)
     for probe in evidence.prober.exchange(Probe(each, swarm.limit_s(_REPLY_S)) for each in lookups):
