@@ -126,8 +126,8 @@ class Episode:
     def has_failed(self) -> bool:
         return bool(self.failures)
 
-    def follow(self, lines: Iterable[str], until: float = float("inf")) -> None:
-        """Perform lines up to the first failure, or to the first check after the wall-clock time `until`."""
+    def follow(self, lines: Iterable[str], is_over: Callable[[], bool] = lambda: False) -> None:
+        """Perform lines up to the first failure, or to the first check after which the time is over."""
         try:
             for line in lines:
                 self.performed.append(line)
@@ -135,7 +135,7 @@ class Episode:
                     self._perform(line)
                     continue
                 self._check()
-                if self.has_failed or time.time() > until:
+                if self.has_failed or is_over():
                     break
             if not self.has_failed:
                 self._remove_everything()
@@ -281,11 +281,11 @@ def _say(text: str) -> None:
     print(time.strftime("%T", time.gmtime()), text, file=sys.__stdout__, flush=True)
 
 
-def main(folder: Path, until: float) -> None:
+def main(folder: Path) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     plan = plans.Plan.parse((folder / "plan.txt").read_text())
     episode = Episode(Lab.load(), plan)
-    episode.follow(plan.lines, until)
+    episode.follow(plan.lines, (folder / "time-is-over").exists)
     if episode.has_failed:
         (folder / "excuses.txt").write_text("".join(bystanders.describe_excuses(episode.evidence)))
         save_state(episode.swarm, folder / "state.txt")
@@ -312,6 +312,6 @@ def save_state(swarm: Swarm, file: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), float(sys.argv[2]))
+    main(Path(sys.argv[1]))
     sys.stdout.flush()
     os._exit(0)  # the lab ends the servers and threads

@@ -80,11 +80,18 @@ def play(plan: Plan, folder: Path, until: float = float("inf")) -> Outcome:
     folder.mkdir(parents=True)
     (folder / "plan.txt").write_text(str(plan))
     lab = prepare_lab(plan.setup, folder)
-    episode = [sys.executable, "-m", "tests.explore.episode", str(folder), str(until)]
+    episode = [sys.executable, "-m", "tests.explore.episode", str(folder)]
+    # The episode cannot tell the time itself: in qemu, its clock counts instructions.
+    alarm = threading.Timer(
+        min(until - time.time(), threading.TIMEOUT_MAX / 2), (folder / "time-is-over").touch
+    )
+    alarm.daemon = True
+    alarm.start()
     began = time.monotonic()
     with (log := folder / "episode.txt").open("w") as out:
         argv = ["timeout", str(_HUNG_S * (10 if plan.setup.qemu else 1)), *lab, "--", *episode]
         subprocess.run(argv, cwd=_ROOT, stdin=subprocess.DEVNULL, stdout=out, stderr=out, check=False)
+    alarm.cancel()
     seconds = Counter(seconds=round(time.monotonic() - began))
     if not (file := folder / "result.json").exists():
         return Outcome(plan, [Failure("episode_ends", log.read_text()[-1500:])], seconds)
