@@ -5,23 +5,15 @@ from __future__ import annotations
 import socket
 import struct
 import subprocess
-import threading
+import sys
 from collections.abc import Sequence
-from functools import lru_cache
-from ipaddress import ip_network
-from itertools import cycle, islice
+from pathlib import Path
 
-import dns.message
-import dns.name
-import dns.rcode
-import dns.rrset
 from tests.explore.driver.prober import inside
 from tests.explore.model.state import (
     OUTSIDE,
     OUTSIDE_ADDRESS,
-    OUTSIDE_NAME,
     PORT_KEYS,
-    ROTATING_NAME,
     ROTATING_POOL,
     SWARM_PORT,
     host_address,
@@ -37,7 +29,12 @@ def start(lab: Lab, server: Sequence[str], workers: Sequence[str]) -> None:
         sock = socket.socket(type=socket.SOCK_DGRAM)
     sock.bind((OUTSIDE_ADDRESS, 53))
     lab.run(OUTSIDE, ["ip", "route", "add", "local", ROTATING_POOL, "dev", "lo"]).check_returncode()
-    threading.Thread(target=_serve_dns, args=[sock], daemon=True).start()
+    with sock:
+        subprocess.Popen(
+            [sys.executable, "-m", "tests.explore.driver.outside_dns"],
+            stdin=sock,
+            cwd=Path(__file__).parents[3],
+        )
     (lab.folder / "resolv.conf").write_text(f"nameserver {OUTSIDE_ADDRESS}\n")
     for host in workers:
         set_name_server(lab, host)
@@ -70,30 +67,3 @@ def set_public_address(lab: Lab, host: str, address: str) -> None:
 def _change_nat(change: str) -> None:
     script = f"iptables -w -t nat {change} 2>/dev/null || iptables-legacy -w -t nat {change}"
     subprocess.run(["sh", "-c", script], check=True)
-
-
-def _serve_dns(sock: socket.socket) -> None:
-    pool, rotating = (
-        cycle(islice(ip_network(ROTATING_POOL).hosts(), 1, None)),
-        dns.name.from_text(ROTATING_NAME),
-    )
-    while True:
-        query, client = sock.recvfrom(4096)
-        if rotating.to_wire() in query:
-            response = dns.message.make_response(dns.message.from_wire(query), recursion_available=True)
-            response.answer.append(dns.rrset.from_text(rotating, 5, "IN", "A", *map(str, islice(pool, 8))))
-            sock.sendto(response.to_wire(), client)
-        else:
-            sock.sendto(query[:2] + _response(query[2:]), client)
-
-
-@lru_cache(maxsize=4096)
-def _response(query: bytes) -> bytes:
-    """Answer a query. Both messages lack the ID, so that the answer can be cached."""
-    response = dns.message.make_response(dns.message.from_wire(bytes(2) + query), recursion_available=True)
-    name = response.question[0].name
-    if name.to_text().lower() == f"{OUTSIDE_NAME}.":
-        response.answer.append(dns.rrset.from_text(name, 5, "IN", "A", OUTSIDE_ADDRESS))
-    else:
-        response.set_rcode(dns.rcode.NXDOMAIN)
-    return response.to_wire()[2:]
