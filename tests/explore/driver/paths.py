@@ -139,7 +139,11 @@ def renumber(swarm: Swarm, host: str) -> dict[str, int]:
         out = swarm.attempt("status").out
         return [] if _NEW_ADDRESS in out else [f"`status` does not name {_NEW_ADDRESS}: {out}"]
 
-    change = partial(outside.set_public_address, swarm.lab, host)
+    def change(address: str) -> None:
+        outside.set_public_address(swarm.lab, host, address)
+        for each in swarm.model.setup.hosts:  # a cached MAC would keep the old address reachable for a while
+            swarm.shell(each, f"ip neigh flush to {swarm.model.address(host)}")
+
     counts = _watch(
         swarm, host, [*swarm.model.networks, "ingress"], partial(change, _NEW_ADDRESS), may_go_down=True
     )
