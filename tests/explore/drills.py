@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from tests.explore import workload
 from tests.explore.actions.action import ACTIONS, Dice
 from tests.explore.actions.services import draw_replacement
-from tests.explore.model.state import SERVICES, STACK, Model, Service
+from tests.explore.model.state import DATA_FOLDER, SERVICES, STACK, Model, Service
 
 Drill = Callable[[Dice, Model], Iterator[str]]
 
@@ -53,6 +54,21 @@ def rotate_twice(dice: Dice, model: Model) -> Iterator[str]:
     yield from (f"kill {manager} manager", f"start {manager} manager") * dice.chance(0.5)
 
 
+def drain(dice: Dice, model: Model) -> Iterator[str]:
+    """Keep a worker drained through a check, and then replace slots whose data is not on that idle worker."""
+    host = dice.pick(model.setup.workers)
+    words = f"--network=name={dice.pick(model.networks)} --replicas=2 --check-port --update-parallelism=0"
+    name, lines = draw_replacement(dice, model, f"{words} --mount=source=data-drill,target={DATA_FOLDER}")
+    yield from (f"node update {host} --availability=drain", *lines, "check")
+    yield f"node update {host} --availability=active"
+    yield dice.pick([f"task crash {name} 0", f"service update {name} --force"])
+
+
+def retire(dice: Dice, model: Model) -> Iterator[str]:
+    """Remove a service that has neighbours, and leave its name unused through a check."""
+    yield f"service rm {dice.pick(e for e in workload.neighbours(model) if e[0] in SERVICES)[0]}"
+
+
 def reverse(dice: Dice, model: Model) -> Iterator[str]:
     """Turn off or invert the settings that change in place, and restore them in the next round."""
     restoring = []
@@ -90,7 +106,7 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
         return []
     if model.setup.esp:  # these seeds are few and slow, so their drills come early
         return [(0, rotate_twice), (0, restart_alone), (min(1, rounds - 1), revoke)]
-    drills = restart_alone, restart_slowly, revoke, interrupt, rotate_twice, reverse
+    drills = restart_alone, restart_slowly, revoke, interrupt, rotate_twice, reverse, drain, retire
     # The first rounds still have the opening's settings.
     return [
         (0, reverse),

@@ -186,7 +186,7 @@ class _Author:
 
     def add_trials(self) -> None:
         """Append the trials that the plan lacks, by chance, so that they meet swarms of different ages."""
-        for verb in () if self.model.setup.soak else trials.VERBS:
+        for verb in () if self.model.setup.soak or self.model.setup.slowness > 1 else trials.VERBS:
             if not self._uses[verb] and self.dice.chance(0.35):
                 self.add(ACTIONS[verb].draw(self.dice, self.model))
 
