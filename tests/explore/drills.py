@@ -54,6 +54,14 @@ def rotate_twice(dice: Dice, model: Model) -> Iterator[str]:
     yield from (f"kill {manager} manager", f"start {manager} manager") * dice.chance(0.5)
 
 
+def work_without(dice: Dice, model: Model) -> Iterator[str]:
+    """Finish a rotation while a worker that keeps a task is down."""
+    host = dice.pick(set(model.setup.remote_workers) - set(model.drained))
+    words = f"--mode=global --network=name={dice.pick(model.networks)} --allow-from=* --check-port"
+    yield from (*draw_replacement(dice, model, words)[1], "check")
+    yield from (f"kill {host} worker", f"silent {host}", "key rotate")
+
+
 def drain(dice: Dice, model: Model) -> Iterator[str]:
     """Keep a worker drained through a check, and then replace slots whose data is not on that idle worker."""
     host = dice.pick(model.setup.workers)
@@ -106,7 +114,17 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
         return []
     if model.setup.esp:  # these seeds are few and slow, so their drills come early
         return [(0, rotate_twice), (0, restart_alone), (min(1, rounds - 1), revoke)]
-    drills = restart_alone, restart_slowly, revoke, interrupt, rotate_twice, reverse, drain, retire
+    drills = (
+        restart_alone,
+        restart_slowly,
+        revoke,
+        interrupt,
+        rotate_twice,
+        reverse,
+        work_without,
+        drain,
+        retire,
+    )
     # The first rounds still have the opening's settings.
     return [
         (0, reverse),

@@ -182,6 +182,8 @@ class _Author:
 
     def add_drill(self, drill: drills.Drill) -> None:
         if any(self.add(drill(self.dice, self.model)) for _ in range(_ATTEMPTS)):
+            for edit in workload.EDITS if self.model.faults else ():  # the returning node must catch up
+                self.add(edit(self.dice, self.model))
             self.add([CHECK])
 
     def add_trials(self) -> None:

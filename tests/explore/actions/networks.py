@@ -161,3 +161,11 @@ class RotateKeys(Action):
         for option, name in options(words):
             require(option != "network" or (name in model.networks and model.networks[name].encrypted))
         model.changes.rotated.add(dict(options(words)).get("network", ""))
+
+    def perform(self, swarm: Swarm, *words: str) -> None:
+        from tests.explore.driver import waits
+
+        if words or not swarm.model.faults:
+            super().perform(swarm, *words)
+        else:  # the command would hide a stall until the rotation's deadline
+            waits.rotate_all_keys(swarm)
