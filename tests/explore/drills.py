@@ -114,19 +114,6 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
         return []
     if model.setup.esp:  # these seeds are few and slow, so their drills come early
         return [(0, rotate_twice), (0, restart_alone), (min(1, rounds - 1), revoke)]
-    drills = (
-        restart_alone,
-        restart_slowly,
-        revoke,
-        interrupt,
-        rotate_twice,
-        reverse,
-        work_without,
-        drain,
-        retire,
-    )
-    # The first rounds still have the opening's settings.
-    return [
-        (0, reverse),
-        *((dice.randrange(min(rounds, 3) if e is restart_alone else rounds), e) for e in drills),
-    ]
+    early = (0, reverse), (dice.randrange(min(rounds, 3)), restart_alone)  # they need the opening's settings
+    others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire
+    return [*early, *((dice.randrange(rounds), each) for each in others)]
