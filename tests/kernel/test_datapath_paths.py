@@ -30,6 +30,7 @@ from tests.kernel.hosts import (
     vxlan_datagram,
 )
 from tests.unit.datapath_cases import remote
+from tests.waiting import eventually
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.desired import Desired
@@ -185,6 +186,7 @@ def test_esp_in_udp_holder_leaves_the_workers_cgroup(tmp_path: Path, monkeypatch
     with closing(Encapsulation(tmp_path / "pipes")) as encapsulation:
         encapsulation.open("127.7.7.8")
         pid = (tmp_path / "swarmnet/shims/cgroup.procs").read_text()
+        eventually(Path("/proc", pid, "cmdline").read_text, "the holder's exec has finished")
         assert "holds ESP in UDP" in Path("/proc", pid, "cmdline").read_text()
 
 
