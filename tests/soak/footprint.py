@@ -18,7 +18,8 @@ Footprint: TypeAlias = Mapping[tuple[str, str], int]
 """Usage by (host, resource)."""
 
 TOLERANCE: Final = 0.05
-_RULES: Final = "iptables-legacy-save; ip6tables-legacy-save; nft list ruleset"
+_RULES: Final = r"iptables-legacy-save; ip6tables-legacy-save; nft list ruleset | sed '/ dynamic/,/^\t}/d'"
+"""Omits the elements of dynamic sets, which the kernel keeps for as long as their flows."""
 _LINKS: Final = (
     "ip -o link; ip -o -4 route show table all; ip -o -6 route show table all; ip -o neigh show nud permanent"
 )
