@@ -123,6 +123,15 @@ def test_the_tunnel_of_a_stopped_worker_is_not_dead_at_either_end(seed, drops, r
     assert Delivery.DEAD not in seen
 
 
+@pytest.mark.parametrize("both_ways", [False, True])
+def test_a_tunnel_is_dead_although_its_peer_flaps_in_gossip(seed, both_ways):
+    pair = Pair(seed, encrypted=both_ways, may_fall_back=both_ways)
+    pair.a.drops, pair.b.drops = {ESP, UDP}, {ESP, UDP} if both_ways else set()
+    for pair.b.gossips in [True, False, False, False] * 11:
+        pair.run(TICK_S)
+    assert pair.a.path.delivery is Delivery.DEAD
+
+
 def test_fallback_ends_early_if_only_esp_works(seed):
     pair = Pair(seed)
     pair.a.drops = {ESP}

@@ -29,6 +29,8 @@ _START_TICKS: Final = 3
 _DOUBT_TICKS: Final = 3
 _DEAD_TICKS: Final = 6
 """The ticks for which probes must be late, each with an urgent probe, before backends are avoided."""
+_FLAP_TICKS: Final = 10
+"""A shorter absence from gossip only pauses that count: a peer that can only send keeps returning."""
 _URGENT_TICKS: Final = 24
 _NEXT_NETWORK_TICKS: Final = 12
 _UDP_ONLY_PROBES: Final = 3
@@ -99,7 +101,7 @@ class Path:
         """The number of consecutive ticks in which a live peer's probes, or ours to it, were late."""
         self._failing = 0
         """The same, but only for the transports that carry the traffic."""
-        self._lost_at = self._needed_at = self._returned_at = 0
+        self._alive_at = self._lost_at = self._needed_at = self._returned_at = 0
         self._hold = _HOLD_TICKS
 
     def mtu(self, interface_mtu: int) -> int:
@@ -210,8 +212,10 @@ class Path:
     def _follow_delivery(self, alive: bool) -> None:
         inbound = self._now - (self._udp_heard_at if self._peer_fallen_back else self._heard_at)
         outbound = self._peer_udp_silence if self.fallback is Fallback.SENDING else self._peer_silence
+        if alive:
+            self._alive_at = self._now
         if inbound >= self._late or outbound >= self._late:
-            self._failing = self._failing + 1 if alive else 0
+            self._failing = self._failing + alive if self._now - self._alive_at < _FLAP_TICKS else 0
             if self._failing >= _DEAD_TICKS:
                 self.delivery = Delivery.DEAD
         elif self._has_heard or self._peer_fallen_back:
