@@ -70,9 +70,14 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=20, help="the time for each fault, in one lab")
     parser.add_argument("--labs", type=int, default=len(os.sched_getaffinity(0)), help="faults at once")
     arguments = parser.parse_args()
-    faults = {each["name"]: each for each in tomllib.loads(arguments.file.read_text("utf-8-sig"))["fault"]}
+    try:
+        faults = {e["name"]: e for e in tomllib.loads(arguments.file.read_text("utf-8-sig"))["fault"]}
+    except (OSError, ValueError, KeyError) as error:
+        parser.error(f"cannot read the [[fault]] tables of {arguments.file}: {error}")
     if unknown := set(arguments.names) - faults.keys():
-        parser.error(f"{arguments.file} has no fault {', '.join(sorted(unknown))}")
+        parser.error(
+            f"{arguments.file} has no fault {', '.join(sorted(unknown))}; it has {', '.join(faults)}"
+        )
     chosen = [faults[each] for each in arguments.names or faults]
     try:
         for each in chosen:

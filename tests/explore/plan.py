@@ -61,15 +61,15 @@ class Plan:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        header, *lines = filter(
-            None, (" ".join(each.partition("#")[0].split()) for each in text.splitlines())
-        )
-        if not header.startswith("lab"):
-            raise ValueError(f"a plan begins with a line such as `{cls(Setup(), ())}`".replace("\n", ""))
+        stripped = (" ".join(each.partition("#")[0].split()) for each in text.splitlines())
+        header, *lines = [each for each in stripped if each] or [""]
+        example = str(cls(Setup(), ())).strip()
+        if header.split()[:1] != ["lab"]:
+            raise ValueError(f"a plan begins with a line such as `{example}`")
         try:
             setup = Setup(**{name: int(value) for name, value in (e.split("=") for e in header.split()[1:])})
         except (TypeError, ValueError):
-            raise ValueError(f"cannot read `{header}`; the defaults are `{cls(Setup(), ())}`") from None
+            raise ValueError(f"cannot read `{header}`; the defaults are `{example}`") from None
         return cls(setup, tuple(lines if lines[-1:] == [CHECK] else [*lines, CHECK]))
 
     def __str__(self) -> str:
@@ -80,12 +80,14 @@ class Plan:
         """Raise ValueError, which names the line, unless the model accepts all lines."""
         model = Model(self.setup)
         for line in self.lines:
+            action = Action if line == CHECK else type(split(line)[0])
+            usage = f"see {action.__name__} in {action.__module__.replace('.', '/')}.py"
             try:
                 model = after(model, line)
             except Inapplicable:
-                raise ValueError(f"the model refuses `{line}` at its place in the plan") from None
-            except (TypeError, KeyError):
-                raise ValueError(f"wrong arguments in `{line}`; see tests/explore/actions") from None
+                raise ValueError(f"the model refuses `{line}` here, or its arguments; {usage}") from None
+            except (TypeError, KeyError, ValueError):
+                raise ValueError(f"wrong arguments in `{line}`; {usage}") from None
 
     def applicable(self) -> Self:
         """Return the plan without the lines that the model refuses, and without empty rounds."""

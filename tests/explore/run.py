@@ -116,9 +116,11 @@ def shorten(outcome: Outcome, folder: Path, seconds: float) -> Plan:
 
 def _explore(name: str, plan: Plan, until: float, arguments: argparse.Namespace) -> Outcome:
     folder = (arguments.logs / name).absolute()
+    print(f"{name}: its steps appear in {folder}/episode.txt", flush=True)
     outcome = play(plan, folder, until)
     counts, header = outcome.counts, str(plan).partition("\n")[0]
-    lines = [f"{name}: {header}: {counts['steps']} steps in {counts['seconds']} s"]
+    verdict = "failed" if outcome.failures else "passed"
+    lines = [f"{name}: {header}: {counts['steps']} steps in {counts['seconds']} s, {verdict}"]
     print(
         *lines, *(f"  FAIL {each.invariant}: {each.text}" for each in outcome.failures), sep="\n", flush=True
     )

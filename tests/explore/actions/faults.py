@@ -38,6 +38,8 @@ def _draw_worker(dice: Dice, model: Model) -> str:
 
 
 def _add_daemon_fault(model: Model, fault: Fault) -> None:
+    hosts = {"worker": model.setup.workers, "manager": model.setup.manager_hosts}
+    require(fault.host in hosts.get(fault.daemon, ()))
     require(all((each.host, each.daemon) != (fault.host, fault.daemon) for each in model.faults))
     require(fault.kind is Kind.PAUSED or (fault.host, fault.daemon) not in model.setup.spared)
     model.faults.append(fault)
