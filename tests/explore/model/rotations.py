@@ -55,7 +55,7 @@ def leases(steps: Sequence[Step], now: float) -> set[tuple[str, str]]:
     ends: dict[tuple[str, str], float] = {}
     for step, following in pairwise(steps):
         held = {(name, each.host) for each in step.model.containers.values() for name in each.networks}
-        if step.model.faults:  # each start of a worker retains its leases anew, and a release needs managers
+        if step.model.faults:  # a restart of the worker extends the retention, and a release needs managers
             held |= {each for each, end in ends.items() if end > step.began}
         ends |= dict.fromkeys(held, following.performed + _RETAINED_S)
     return {each for each, end in ends.items() if end > now}
