@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from pathlib import Path
 
-import pytest
 from tests.explore import plan as plans
 from tests.explore import workload
 from tests.explore.actions.action import ACTIONS
@@ -80,17 +79,3 @@ def test_fixed_plans_are_valid_and_use_every_action():
     for each in fixed:
         each.validate()
     assert set(ACTIONS).difference(*map(verbs, fixed)) == set()
-
-
-@pytest.mark.parametrize(
-    ("text", "message"),
-    [
-        ("# nothing", "a plan begins with"),
-        ("labb", "a plan begins with"),
-        ("lab\nkill w9 worker", "`kill w9 worker`.*faults.py"),
-        ("lab\nservice create sa --network=n1", "`service create sa --network=n1`.*services.py"),
-    ],
-)
-def test_a_mistake_in_a_plan_is_named(text, message):
-    with pytest.raises(ValueError, match=message):
-        Plan.parse(text).validate()

@@ -52,6 +52,10 @@ def test_model_and_plans_use_no_code_of_the_product():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
+        ("# nothing", "a plan begins with"),
+        ("labb", "a plan begins with"),
+        ("lab\nkill w9 worker", "`kill w9 worker`.*faults.py"),
+        ("lab\nservice create sa --network=n1", "`service create sa --network=n1`.*services.py"),
         ("lab manager=1", "cannot read"),
         ("lab\nkil w1 worker", "unknown action in `kil w1 worker`"),
         ("lab\nkill w1", "wrong arguments in `kill w1`"),
