@@ -120,7 +120,8 @@ class Round:
         for life in self.lives.values():
             changes = self.model.changes
             is_unwanted = life.owner in changes.replaced or (life.owner, host) in changes.barred
-            is_unwanted |= host in changes.drained or changes.lost_tasks[life.owner] > 0
+            is_scaled_down = changes.lost_tasks[life.owner] > len(causes.crashes(self.steps, life.owner))
+            is_unwanted |= host in changes.drained or is_scaled_down
             if life.host == host and life.gone < inf and (is_unwanted or self.may_replace(life.owner, host)):
                 began = max(since, min(life.wanted, life.alive))
                 yield Cause(Change.ORPHANED, began, life.gone, self.applied, host, life.id)

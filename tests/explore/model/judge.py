@@ -179,8 +179,9 @@ class Judge:
         """Compare a reply with an answer that was right at the last check."""
         lookup, reply = result.target, result.reply or frozenset()
         holders = [e for e in paths if e.server.addresses & expected and e.server.created == -inf]
+        is_task_id = any(lookup.name.partition(".")[0].lower() == each.server.id for each in holders)
         # A slot's name is shared too, while its successor starts first.
-        harm = Harm.HIDDEN | Harm.DEMOTED if reply else Harm.HIDDEN
+        harm = Harm.HIDDEN | Harm.DEMOTED if reply and not is_task_id else Harm.HIDDEN
         absences = {each: self.open(harm, each, result) for each in holders}
         excuses = [one for each in absences.values() for one in each]
         required = expected.difference(*(each.server.addresses for each in holders if absences[each]))

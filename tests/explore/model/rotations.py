@@ -55,8 +55,11 @@ def leases(steps: Sequence[Step], now: float) -> set[tuple[str, str]]:
     ends: dict[tuple[str, str], float] = {}
     for step, following in pairwise(steps):
         held = {(name, each.host) for each in step.model.containers.values() for name in each.networks}
-        if step.model.faults:  # a restart of the worker extends the retention, and a release needs managers
-            held |= {each for each, end in ends.items() if end > step.began}
+        # A restart of the worker extends the retention, and a release needs managers.
+        hindered = {one for each in step.model.faults for one in (each.host, *each.others)}
+        if not hindered.isdisjoint(step.model.setup.manager_hosts):
+            hindered.update(step.model.setup.workers)
+        held |= {(name, host) for (name, host), end in ends.items() if end > step.began and host in hindered}
         ends |= dict.fromkeys(held, following.performed + _RETAINED_S)
     return {each for each, end in ends.items() if end > now}
 
