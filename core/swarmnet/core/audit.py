@@ -14,12 +14,13 @@ from google.protobuf.message import Message
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.limits import EPOCHS_SKIPPED
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.encrypting import progress_word
 from swarmnet.core.network.entitlement import holders, may_hold_networks, recipients, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.network.keys.rotation import NODE_DOWN
+from swarmnet.core.network.keys.rotation import NODE_DOWN, SCHEDULED
 from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.store.events import TASK_ASSIGNED, CollectedEvents, Facts, Subject
@@ -140,7 +141,7 @@ def _add_scope_events(
     old, new = cast("types.KeyScope | None", change.old), cast("types.KeyScope | None", change.new)
     scope_id = _id_of(change)
     name = _name_of(state, scope_id)
-    reason = _reason(old, new)
+    reason = _reason(state, old, new)
     before = {each.number for each in old.epochs} if old is not None else set()
     after = {each.number for each in new.epochs} if new is not None else set()
     for number in sorted(after - before):
@@ -182,14 +183,17 @@ def _add_skip_events(events: CollectedEvents, state: State, change: Event) -> No
                 events.add(_KEY, "fence" if each.late else "skip", subject, nodes, each.reason)
 
 
-def _reason(old: types.KeyScope | None, new: types.KeyScope | None) -> str:
+def _reason(state: State, old: types.KeyScope | None, new: types.KeyScope | None) -> str:
     if old is None:
         return "swarm created" if new is not None and new.meta.id == GOSSIP_SCOPE else "network created"
     if new is None:
         return "network removed"
-    if not {each.number for each in old.epochs} & {each.number for each in new.epochs}:
-        return "swarm recovered"
-    return new.reason or old.reason
+    if {each.number for each in old.epochs} & {each.number for each in new.epochs}:
+        return new.reason or old.reason
+    # Without holders, a whole rotation is one change. Reasons decide how events merge, and so their ids.
+    if _current(new) - _current(old) < EPOCHS_SKIPPED and is_enabled(state, Feature.INSTANT_ROTATIONS):
+        return old.again_reason or old.reason or SCHEDULED
+    return "swarm recovered"
 
 
 def _current(scope: types.KeyScope) -> int:

@@ -11,14 +11,14 @@ from tests.unit.manager.network.test_keymanager import NET, Swarm, task
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3, V0_4
+from swarmnet.core.compat.version import V0_3, V0_4, V0_6
 from swarmnet.core.limits import KEPT_EVENT_BYTES
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.core.store import events
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.manager.network.keymanager import rekey_without, replace_keys, request_rotation
+from swarmnet.manager.network.keymanager import create_scope, rekey_without, replace_keys, request_rotation
 
 
 def key_events(state: State, after: int = 0) -> list[str]:
@@ -354,3 +354,16 @@ def test_derived_and_received_events_take_little_memory() -> None:
     assert [each.message() for each in received] == [each.message() for each in kept]
     assert 0 < made < 500 * EVENTS
     assert both - made < 500 * EVENTS
+
+
+@pytest.mark.parametrize("reason", ["requested", "scheduled"])
+def test_rotation_of_an_unused_network_is_logged_with_its_reason(reason: str) -> None:
+    swarm = Swarm()
+    local.set_version(swarm.state, V0_6)
+    local.put(swarm.state, local.network("idle", "10.0.9.0/24", 9))
+    local.commit(swarm.state, lambda t: create_scope(t, "net-idle", local.NOW, 60))
+    before = swarm.state.index
+    if reason == "requested":
+        swarm.ask("net-idle")
+    swarm.settle(after_s=61)
+    assert f"switch net-idle:2  ({reason})" in key_events(swarm.state, before)

@@ -81,7 +81,7 @@ FINAL_WAIT_S: Final = 60.0
 """The length of a step's final wait, unless the deadline is shorter."""
 ROLLED_BACK: Final = "state was rolled back"
 NODE_DOWN: Final = "node down"
-_SCHEDULED: Final = "scheduled"
+SCHEDULED: Final = "scheduled"
 _MAX_CLOCK_ERROR_S: Final = 10 * 365 * 86400
 """Bounds the epoch number that a holder's report can lead to, so that none can use up the numbers."""
 MAX_ERROR_CHARS: Final = 300
@@ -253,7 +253,7 @@ def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack
 
 def is_routine(scope: types.KeyScope) -> bool:
     """Report whether a rotation is in progress, and no request or revocation waits for its end."""
-    return scope.phase != STABLE and scope.reason in (_SCHEDULED, NODE_DOWN) and not scope.again_reason
+    return scope.phase != STABLE and scope.reason in (SCHEDULED, NODE_DOWN) and not scope.again_reason
 
 
 def advance(
@@ -382,7 +382,7 @@ def _start(
     if scope.again:
         reason = scope.reason or scope.again_reason or "requested"
     elif now >= seconds(scope.due_at):
-        reason = scope.again_reason or _SCHEDULED
+        reason = scope.again_reason or SCHEDULED
     elif not (cause := min((n for n in up if _asks_to_rotate(acks.get(n, _NO_ACK), current)), default="")):
         return _wait_until_due(scope, now, terms)
     elif (available_at := rotation_budget.available_at(scope, now)) > now:
