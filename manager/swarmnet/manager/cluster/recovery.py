@@ -78,6 +78,7 @@ def become_only_manager(
     _replace_managers(transaction, me)
     mark_keys_stale(transaction)
     forget_last_networks(transaction)
+    _mark_running_tasks(transaction)
     change(transaction)
     replace_endpoint_key(transaction, now, older_state=True)
     period_s = terms_of(transaction.cluster()).period_s
@@ -88,6 +89,15 @@ def become_only_manager(
     outcome = state.apply(index, command.SerializeToString())
     assert isinstance(outcome, Applied), "no concurrent writer exists"
     state.touch_all_tables()
+
+
+def _mark_running_tasks(transaction: Transaction) -> None:
+    """Tell workers which tasks have started, since they may have ended and forgotten them by now."""
+    for task in transaction.scan(types.Task):
+        if task.service_id and task.state == types.TASK_STATE_RUNNING and not task.spec.mesh:
+            changed = transaction.edit(task)
+            changed.restored = True
+            transaction.put(changed)
 
 
 def _unused_index(last_index: int) -> int:

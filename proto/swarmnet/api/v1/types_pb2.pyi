@@ -3325,6 +3325,7 @@ class Task(_message.Message):
     LEFT_BEHIND_FIELD_NUMBER: _builtins.int
     EVICTION_FIELD_NUMBER: _builtins.int
     EVICTED_AT_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     MESSAGE_CRC_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
@@ -3359,6 +3360,8 @@ class Task(_message.Message):
     """it is SHUTDOWN because its host shut down or lost power. Since 0.6.0"""
     eviction: Global___Eviction.ValueType
     """why it runs only until another task can take over. Since 0.6.0"""
+    restored: _builtins.bool
+    """it was running in a state that the swarm was restored from. Since 0.6.0"""
     reason: Global___TaskReason.ValueType
     """what `message` reports. Since 0.6.0"""
     message_crc: _builtins.int
@@ -3424,12 +3427,13 @@ class Task(_message.Message):
         left_behind: Global___LocalVolumes | None = ...,
         eviction: Global___Eviction.ValueType = ...,
         evicted_at: _timestamp_pb2.Timestamp | None = ...,
+        restored: _builtins.bool = ...,
         reason: Global___TaskReason.ValueType = ...,
         message_crc: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -57,6 +57,10 @@ class AssignedTask:
     sandbox: Sandbox
     should_run: bool
 
+    @property
+    def may_start(self) -> bool:
+        return self.should_run and not self.task.restored
+
 
 @dataclass(frozen=True, slots=True)
 class TaskAssignment:
@@ -162,7 +166,7 @@ class TaskReconciler:
         for task_id, each in assignment.tasks.items():
             status, sandbox = known.get(task_id), network.sandboxes.get(task_id)
             if status is None:
-                if each.should_run and assignment.may_start and sandbox is not None and sandbox.ready:
+                if each.may_start and assignment.may_start and sandbox is not None and sandbox.ready:
                     startable.append((each, sandbox))
             elif has_ended(status):
                 continue
@@ -199,7 +203,7 @@ class TaskReconciler:
     def statuses(self, assignment: TaskAssignment, network: NetworkStatus) -> dict[str, TaskStatus]:
         """Return the status of every assigned task by id, including any network error that affects it."""
         known, statuses = self._runner.statuses(), {}
-        unwanted = {id_ for id_, each in assignment.tasks.items() if not each.should_run and id_ not in known}
+        unwanted = {id_ for id_, each in assignment.tasks.items() if not each.may_start and id_ not in known}
         waiting = {id_: why for id_, why in self._waiting.items() if id_ not in unwanted}
         waiting |= dict.fromkeys(self._may_be_alive(unwanted), _ENGINE_SILENT)
         for task_id, each in assignment.tasks.items():
@@ -255,9 +259,14 @@ def _task_status(
     """Return a task's status for the managers. `known` is the executor's, or None if it never started."""
     if known is None:
         task_id = assigned.sandbox.id
-        if assigned.should_run or waiting:
+        if assigned.may_start or waiting:
             return TaskStatus(
                 task_id=task_id, state=types.TASK_STATE_PREPARING, message=waiting or network_error
+            )
+        if assigned.should_run:  # as after a reboot, it is replaced whatever its restart policy
+            message = "ended after the state that the swarm was restored from"
+            return TaskStatus(
+                task_id=task_id, state=types.TASK_STATE_FAILED, message=message, host_restarted=True
             )
         return TaskStatus(
             task_id=task_id, state=types.TASK_STATE_SHUTDOWN, message="stopped before it started"
