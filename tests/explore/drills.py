@@ -24,6 +24,13 @@ def restart_alone(dice: Dice, model: Model) -> Iterator[str]:
         yield from (f"start {host} worker", "wait 4")
 
 
+def repair_alone(dice: Dice, model: Model) -> Iterator[str]:
+    """Delete a worker's rules while it restarts, and keep the managers away past the bound of a repair."""
+    host = dice.pick(model.setup.workers)
+    yield from ("managers away", f"kill {host} worker", f"flush {host} nftables", f"start {host} worker")
+    yield "wait 38"
+
+
 def restart_slowly(dice: Dice, model: Model) -> Iterator[str]:
     """Announce a restart, and stay away for longer than a silent worker may."""
     yield f"restart {dice.pick(model.setup.workers)} stop"
@@ -77,6 +84,16 @@ def retire(dice: Dice, model: Model) -> Iterator[str]:
     yield f"service rm {dice.pick(e for e in workload.neighbours(model) if e[0] in SERVICES)[0]}"
 
 
+def overlap(dice: Dice, model: Model) -> Iterator[str]:
+    """Remove one of two rules that allow the same traffic, when no third rule of the service does."""
+    client, server, network = dice.pick(workload.neighbours(model))
+    update = f"service update {server} --allow-from"
+    yield f"network update {network} --policy=enforce"
+    yield from (f"{update}-rm={each}" for each in sorted(model.services[server].allow_from, reverse=True))
+    rules = [client + each for each in dice.sample([":80", ":80-81", ":79-80", ":tcp"], 2)]
+    yield from (*(f"{update}-add={each}" for each in rules), "settle", f"{update}-rm={rules[0]}")
+
+
 def reverse(dice: Dice, model: Model) -> Iterator[str]:
     """Turn off or invert the settings that change in place, and restore them in the next round."""
     restoring = []
@@ -115,5 +132,6 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
     if model.setup.esp:  # these seeds are few and slow, so their drills come early
         return [(0, rotate_twice), (0, restart_alone), (min(1, rounds - 1), revoke)]
     early = (0, reverse), (dice.randrange(min(rounds, 3)), restart_alone)  # they need the opening's settings
-    others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire
+    others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire, overlap
+    others += (repair_alone,) * (not model.setup.emulated)
     return [*early, *((dice.randrange(rounds), each) for each in others)]

@@ -142,9 +142,9 @@ def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> P
             author.add([CHECK] * (not author.model.outdated or author.dice.chance(0.4)))
     scheduled = drills.schedule(author.dice, author.model, rounds - 1)
     for number in range(rounds - 1):
+        author.add_trials()
         for drill in (each for at, each in scheduled if at == number):
             author.add_drill(drill)
-        author.add_trials()
         author.add_round()
     return Plan(setup, tuple(author.lines)).applicable()
 
@@ -191,7 +191,7 @@ class _Author:
     def add_trials(self) -> None:
         """Append the trials that the plan lacks, by chance, so that they meet swarms of different ages."""
         for verb in () if self.model.setup.soak or self.model.setup.slowness > 1 else trials.VERBS:
-            if not self._uses[verb] and self.dice.chance(0.35):
+            if not self._uses[verb] and self.dice.chance(0.6):
                 self.add(ACTIONS[verb].draw(self.dice, self.model))
 
     def add_round(self) -> None:

@@ -40,7 +40,7 @@ def required(round_: Round) -> Iterator[Due]:
                 yield from (Due(each, step.began, f"`{step.line}`") for each in _networks(round_, task))
     for task in (e for e in tasks if e.host in round_.marked_down - changes.rebooted):
         if changes.spares(task.owner) and task.owner not in changes.replaced and not round_.survived(task):
-            for each in _networks(round_, task):
+            for each in {*task.addresses, *_networks(round_, task)}:
                 yield Due(each, round_.steps[0].began, f"the loss of {task}", may_wait=True)
 
 
