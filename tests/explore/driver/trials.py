@@ -6,6 +6,7 @@ A script is a generator that yields what it is waiting for, so that several can 
 from __future__ import annotations
 
 import random
+import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeAlias
@@ -54,7 +55,7 @@ class Trial:
         self._names.append(name := f"trial-{self.promise.replace('_', '-')[:24]}{len(self._names)}")
         others = (f"--constraint=node.hostname!={each}" for each in self.nodes if each not in self.hosts)
         defaults = () if "-job" in options else _DEFAULTS  # a job has no update policy
-        words = f"--name={name}", *defaults, *others, *options.split()
+        words = f"--name={name}", *defaults, *others, *shlex.split(options)
         self.command("service", "create", "-d", *words, "host", "sh", "-c", program)
         return name
 

@@ -57,6 +57,18 @@ def restarts_wait(trial: Trial) -> Waits:
     yield from trial.runs(slow, 1)
 
 
+def failed_checks_count_in_a_row(trial: Trial) -> Waits:
+    """A task completes although every second health check fails."""
+    checks = "$(wc -l </mnt/checks)"
+    name = trial.create(
+        f"--health-cmd='echo >>/mnt/checks; exit $(({checks} % 2))' --health-interval=500ms "
+        "--health-retries=2 --restart-condition=none --mount=type=tmpfs,target=/mnt",
+        f"touch /mnt/checks; until [ {checks} -ge 8 ]; do sleep 0.5; done",
+    )
+    yield from _ends_after(trial, {name: 1})
+    trial.check("a completed task", trial.tasks(name)[0].state == types.TASK_STATE_COMPLETE)
+
+
 def parallelism_is_exact(trial: Trial) -> Waits:
     """An update and its rollback each replace their own number of slots, and then wait for their delay."""
     name = trial.create(
@@ -147,6 +159,7 @@ SCRIPTS: Final = (
     updates_keep_their_pace,
     failures_count_above_the_ratio,
     restarts_wait,
+    failed_checks_count_in_a_row,
     parallelism_is_exact,
     attempts_are_counted,
     jobs_limit_concurrency,
