@@ -1,9 +1,11 @@
 """Benchmark of what a worker costs while nothing changes.
 
     python -m bench.idle_worker [--tasks 100]
+    python -m bench.idle_worker --only traffic [--workers 40] [--encrypted]
 
 It measures the CPU time of a worker with sleeping tasks beside an empty one, the time for which the periodic
 check of the kernel delays changes, and the cost of a packet on a host that has loaded br_netfilter.
+`--only traffic` instead measures what a worker sends in a large lab, which needs 1 GiB for six workers.
 """
 
 from __future__ import annotations
@@ -20,8 +22,9 @@ from typing import Final
 
 import structlog
 from bench.datapath_traffic import datagrams, location, take_turns
+from bench.idle_worker_traffic import deploy, sent_bytes
 from bench.report import Report, Target, new_parser, parse, reporting
-from tests.e2e.labs import Swarm
+from tests.e2e.labs import PatientSwarm, Swarm
 from tests.kernel.hosts import NETWORK, Host, Lab, desired, task_ip
 
 from swarmnet.core.network.datapath.balancing import VirtualIp
@@ -30,6 +33,10 @@ from swarmnet.lab import running
 from swarmnet.worker.network.reconciler import REPAIR_PERIOD_S
 
 _SETTLE_S: Final = 10.0
+_UNTIL_IDLE_S: Final = 45.0
+_CAPTURE_S: Final = 124.0
+"""One period of an idle path's full-size probes."""
+_TARGET_WORKERS, _TARGET_KB_PER_S = 40, 3.5
 _BR_NETFILTER: Final = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 
 
@@ -73,6 +80,23 @@ def measure_cpu(report: Report, folder: Path, tasks: int) -> None:
         full, empty = (1e3 * (cpu_s(pids) - was) / seconds for pids, was in zip(workers, before, strict=True))
     case, target = f"idle worker with {tasks} tasks, CPU", Target(2, of="ratio")
     report.figure(case, "ms/s", [full], target, peer=[empty], peer_name="no tasks")
+
+
+def measure_traffic(report: Report, folder: Path, workers: int, *, encrypted: bool) -> None:
+    """Capture what w1 sends, and take the CPU time of all workers meanwhile."""
+    with running(managers=1, workers=workers, logs=folder) as lab:
+        deploy(PatientSwarm(lab), workers, encrypted=encrypted)
+        time.sleep(report.wait_s(_UNTIL_IDLE_S))
+        namespaces = [lab.network_namespace(host) for host in lab.of_kind("worker")]
+        daemons = list(map(daemon_pids, namespaces))
+        before = list(map(cpu_s, daemons))
+        sent = sent_bytes(namespaces[0], seconds := report.wait_s(_CAPTURE_S))
+        cpu = [1e3 * (cpu_s(pids) - was) / seconds for pids, was in zip(daemons, before, strict=True)]
+    case = f"idle worker among {workers}, {'plain and encrypted' if encrypted else 'plain'} networks"
+    target = _TARGET_KB_PER_S if workers == _TARGET_WORKERS and not encrypted else None
+    kinds = {kind: round(count / seconds / 1e3, 3) for kind, count in sent.most_common()}
+    report.figure(f"{case}, sent", "kB/s", [sent.total() / seconds / 1e3], target, extra=kinds)
+    report.figure(f"{case}, CPU", "ms/s", cpu)
 
 
 def measure_check(report: Report, host: Host, tasks: int) -> None:
@@ -119,13 +143,23 @@ def measure_br_netfilter(report: Report, lab: Lab) -> None:
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--tasks", type=int, default=100)
-    parser.add_argument("--only", choices=("cpu", "kernel"))
+    parser.add_argument("--only", choices=("cpu", "kernel", "traffic"))
+    parser.add_argument("--workers", type=int, help=f"the size of the lab (default: {_TARGET_WORKERS})")
+    parser.add_argument("--encrypted", action="store_true", help="encrypt one network; needs ESP")
     options = parse(parser, tasks=1)
+    if options.only != "traffic" and (options.workers is not None or options.encrypted):
+        parser.error("--workers and --encrypted need --only traffic")
+    if options.workers is not None and options.workers < 1:
+        parser.error("--workers must be at least 1")
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
     )
     with reporting("idle_worker", smoke=options.smoke) as report, tempfile.TemporaryDirectory() as folder:
+        if options.only == "traffic":
+            workers = options.workers or (2 if options.smoke else _TARGET_WORKERS)
+            measure_traffic(report, Path(folder, "logs"), workers, encrypted=options.encrypted)
+            return
         if options.only != "cpu":
             with closing(Lab(Path(folder))) as lab:
                 measure_check(report, lab.host("w1"), options.tasks)

@@ -5,6 +5,7 @@
 The worker's prober, sockets and VXLAN devices are real, and another thread plays the peers. The worker also
 pays for the delivery of its packets to the peers' socket, in place of theirs to its own. The second network
 is probed as an encrypted one but has no SAs, so that any kernel will do: the cipher's cost is not included.
+The peers report traffic, so the worker probes at the rate of busy paths.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ class Peers:
                     self._ends[payload[: wire.TAG_BYTES]][0].receive(probe)
                     self.received += 1
             for path, head in self._ends.values():
+                path.note_traffic()
                 for probe in path.tick(1500, alive=True):
                     self._socket.sendto((head + wire.encode(probe)).ljust(probe.size - 28), self._to)
 

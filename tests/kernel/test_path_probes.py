@@ -66,6 +66,15 @@ class Worker:
         self.prober.applied(adjusted, self.host.apply(adjusted), lambda: self.members)
         self.peer, self.woken = adjusted.networks[0].peers[0], False
 
+    def send_to(self, other, size=1):
+        """Send one datagram between the tasks. Its receiver is bound, so that nothing comes back."""
+        with (
+            self.host.task_socket(task_id(self.host)) as sender,
+            other.host.task_socket(task_id(other.host)) as receiver,
+        ):
+            sender.sendto(bytes(size), (task_ip(other.host), receiver.getsockname()[1]))
+            self.flush()
+
     def run(self, *argv):
         self.host.here(lambda: subprocess.run(argv, check=True))
 
@@ -216,6 +225,7 @@ def test_probes_count_only_with_the_pairs_own_secret(pair):
 def test_the_path_mtu_is_found_kept_over_a_restart_and_raised(pair, version, encrypted):
     one, two = pair(version, encrypted=encrypted)
     mtu = narrow(two, 1400)
+    one.send_to(two)
     run(25, one, two)
     assert one.conditions == [mtu]
     one.restart()
@@ -223,6 +233,32 @@ def test_the_path_mtu_is_found_kept_over_a_restart_and_raised(pair, version, enc
     narrow(two, 1500)
     run(25, one, two)
     assert (one.conditions, one.peer.path_mtu) == ([], 0)
+
+
+@pytest.mark.parametrize("traffic", ["lost", "refused by the host", "in reverse"])
+@pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.kernel)])
+def test_an_idle_path_is_measured_once_any_shared_network_has_traffic(pair, encrypted, traffic):
+    one, two = pair(encrypted=encrypted)
+    for each in (one, two):  # two more networks, which take the plain probes
+        (used,) = each.wanted.networks
+        plain = replace(used, encrypted=False, port=PLAIN_PORT, index=0, endpoints=())
+        others = (replace(plain, id=f"other{vni}", vni=vni) for vni in (8, 9))
+        each.wanted = replace(each.wanted, networks=(used, *others))
+        each.restart()
+    run(45, one, two)
+    mtu = narrow(two, 1400)
+    run(25, one, two)
+    assert one.conditions == []
+    if traffic == "refused by the host":
+        one.drop("udp --sport 49152:49407")
+    if traffic == "in reverse":
+        two.send_to(one)
+    else:
+        one.send_to(two, 1380)
+    if traffic == "refused by the host":
+        one.drop("udp --sport 49152:49407", "-D")
+    run(9, one, two)
+    assert (one.conditions, one.peer.path_mtu) == ([mtu], mtu)
 
 
 @pytest.mark.kernel

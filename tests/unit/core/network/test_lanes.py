@@ -55,7 +55,7 @@ class Pair:
             self.lane_probes += bool(probe.lane) and not end.is_old
             is_lost = probe.lane - 1 in end.blocked or end.path.port.target not in end.open_ports
             if not (is_lost or self.rng.random() < self.loss or (end.is_old and probe.lane)):
-                other.inbox.append(bytes(TAG_BYTES) + encode(probe)[: -4 if end.is_old else None])
+                other.inbox.append(bytes(TAG_BYTES) + encode(probe)[: -5 if end.is_old else None])
         if end.path.lanes.used != end.used[-1]:
             end.used.append(end.path.lanes.used)
 

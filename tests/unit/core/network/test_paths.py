@@ -22,6 +22,7 @@ class End:
         self.interface = self.carries = 9001
         self.drops, self.inbox, self.running = set(), [], True
         self.gossips, self.deliveries = True, set()
+        self.has_traffic, self.payload_bytes, self.full_size_probes = True, PAYLOAD_BYTES, 0
         self.changes = [self.state]
 
     @property
@@ -47,14 +48,23 @@ class Pair:
                 if end.running:
                     self._tick(end, other)
 
+    def fall_idle(self):
+        self.a.has_traffic = self.b.has_traffic = False
+        self.run(40)
+        self.a.full_size_probes = self.b.full_size_probes = 0
+        return self
+
     def _tick(self, end, other):
         has_sas = NONE not in (end.path.fallback, other.path.fallback)
         while end.inbox:
             end.path.receive(decode(end.inbox.pop(0)))
+        if end.has_traffic:
+            end.path.note_traffic()
         for probe in end.path.tick(end.interface, alive=other.gossips):
+            end.full_size_probes += bool(probe.size)
             passes = probe.in_udp not in end.drops and probe.size <= end.carries
             if passes and (has_sas or not probe.in_udp) and self.rng.random() >= self.loss:
-                other.inbox.append(bytes(TAG_BYTES) + encode(probe))
+                other.inbox.append((bytes(TAG_BYTES) + encode(probe))[: end.payload_bytes])
         end.deliveries.add(end.path.delivery)
         if end.state != end.changes[-1]:
             end.changes.append(end.state)
@@ -90,8 +100,10 @@ def test_blocked_esp_falls_back_in_that_direction_and_returns(seed, back):
 
 @pytest.mark.parametrize("both_ways", [False, True])
 @pytest.mark.parametrize("transport", ["plain", "esp", "udp"])
-def test_both_ends_know_of_a_dead_tunnel_and_of_its_repair(seed, transport, both_ways):
+@pytest.mark.parametrize("has_traffic", [False, True])
+def test_both_ends_know_of_a_dead_tunnel_and_of_its_repair(seed, transport, both_ways, has_traffic):
     pair = Pair(seed, encrypted=transport != "plain", may_fall_back=transport != "plain")
+    pair.a.has_traffic = pair.b.has_traffic = has_traffic
     usual = pair.a.drops = pair.b.drops = {ESP} if transport == "udp" else set()
     pair.run(60)
     assert pair.a.path.delivery is pair.b.path.delivery is Delivery.WORKING
@@ -186,6 +198,49 @@ def test_the_mtu_follows_the_path_down_and_up(seed, step):
     assert (len(pair.a.changes), len(pair.b.changes)) == (5, 1)
 
 
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_an_idle_path_is_measured_rarely_unless_it_is_narrow(seed, encrypted):
+    pair = Pair(seed, encrypted=encrypted).fall_idle()
+    pair.run(600)
+    assert {pair.a.full_size_probes, pair.b.full_size_probes} <= {4, 5}
+    pair.a.carries = 1400
+    pair.run(140)
+    assert pair.a.state[2] == 1400
+    pair.a.carries = 9001
+    pair.run(30)
+    assert pair.a.state[2] == 0
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+@pytest.mark.parametrize("sender", ["a", "b"])
+@pytest.mark.parametrize("in_trial", [False, True])
+def test_one_packet_in_either_direction_has_an_idle_path_measured_at_once(seed, encrypted, sender, in_trial):
+    pair = Pair(seed, encrypted=encrypted).fall_idle()
+    while in_trial and not pair.a.full_size_probes:
+        pair.run(TICK_S)
+    pair.a.carries = 1400
+    getattr(pair, sender).path.note_traffic()
+    pair.run(7)
+    assert pair.a.state[2] == 1400
+
+
+@pytest.mark.parametrize("payload_bytes", [24, 28], ids=["0.4.0", "0.5.0"])
+def test_the_path_to_an_older_peer_is_never_idle(seed, payload_bytes):
+    pair = Pair(seed)
+    pair.b.payload_bytes = payload_bytes
+    pair.fall_idle().a.carries = 1400
+    pair.run(25)
+    assert pair.a.state[2] == 1400
+
+
+def test_an_idle_path_is_measured_when_an_interface_widens(seed):
+    pair = Pair(seed)
+    pair.b.interface = pair.a.carries = 1500
+    pair.fall_idle().b.interface = 9001
+    pair.run(25)
+    assert pair.a.state[2] == 1500
+
+
 def test_the_mtu_follows_the_peers_interface(seed):
     pair = Pair(seed)
     for pair.b.interface in (1450, 9001):
@@ -205,7 +260,7 @@ def test_a_flapping_underlay_is_followed_ever_more_slowly(seed, name, values):
 
 def test_arbitrary_probes_keep_sizes_within_bounds(seed):
     pair = Pair(seed)
-    assert decode(bytes(PAYLOAD_BYTES - 5)) is None
+    assert decode(bytes(PAYLOAD_BYTES - 6)) is None
     path = pair.a.path
     for _ in range(500):
         probe = decode(pair.rng.randbytes(PAYLOAD_BYTES))

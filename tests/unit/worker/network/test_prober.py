@@ -12,9 +12,10 @@ from swarmnet.core.network.conditions import subject_of
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths.path import TICK_S
-from swarmnet.core.network.paths.probe import decode, headers
+from swarmnet.core.network.paths.probe import decode, greeting, headers
 from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.paths.prober import Prober
+from swarmnet.worker.network.paths.traffic import Traffic
 from swarmnet.worker.network.report import NetworkReport, Report
 
 VXLAN = "UDP port 4789"
@@ -115,6 +116,27 @@ async def test_starts_wait_a_bounded_time_for_a_tunnel_through_nat(tmp_path, pee
     for seconds, awaited in ((0, {"w2"}), (wait_s - 1, {"w2"}), (1, set())):
         await worker.run(seconds, peer, ("w2", "w3"), desired)
         assert worker.prober.opening_peers() == awaited
+
+
+@pytest.mark.parametrize("length", [24, 28, 29])
+async def test_a_greeting_counts_with_the_padding_of_any_release(tmp_path, length):
+    worker = Worker(tmp_path / "paths.json")
+    await worker.run(1)
+    worker.prober.adjust(DESIRED, frozenset({"w2"}), frozenset(), greeted=frozenset({"net"}))
+    worker.sockets.receive = lambda: [greeting(None, "w2", "w1", "net")[:length]]
+    await worker.prober.tick()
+    assert worker.prober.greetings.heard == {"net": {2}}
+
+
+@pytest.mark.parametrize(("networks", "within_s"), [(1, 2), (8, 2), (101, 8)])
+def test_traffic_or_an_unreadable_counter_is_seen_on_every_network(networks, within_s):
+    counts = dict.fromkeys(map(str, range(networks)), 0)
+    traffic = Traffic(counts.get)
+    traffic.set_networks({id_: (Peer(id_, 2, "192.0.2.2"),) for id_ in counts})
+    for count, is_seen in ((0, False), (1, True), (1, False), (None, True), (None, True)):
+        counts.update(dict.fromkeys(counts, count))
+        seen = set().union(*map(traffic.tick, range(int(within_s / TICK_S))))
+        assert seen == (set(counts) if is_seen else set())
 
 
 async def test_probes_continue_while_the_data_path_is_busy(tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 _RECHECK_TICKS: Final = 16
+_IDLE_RECHECK_TICKS: Final = 240
 _SPLITS: Final = 10
 _CONFIRMATIONS: Final = 5
 """The trials in which a size must be the largest to arrive. Fewer would mistake loss for a limit."""
@@ -27,10 +28,18 @@ class MtuSearch:
         self._sizes: list[int] = []
         """The sizes of the trial that awaits its answer."""
         self._ceiling = self._low = self._high = self._confirmed = self._missed = 0
-        self._due = self._held_until = self._hold = 0
+        self._due = self._held_until = self._hold = self._rests_until = 0
 
     def is_due(self, now: int) -> bool:
         return now >= self._due and not self._sizes
+
+    def may_rest(self, now: int, ceiling: int) -> bool:
+        """Report whether an idle path can skip a trial, because the last one delivered the full size."""
+        return now < self._rests_until and ceiling // self._step * self._step == self._ceiling
+
+    def hurry(self) -> None:
+        """Make the next trial due at once, in place of one that awaits its answer."""
+        self._due, self._sizes = 0, []
 
     def begin_trial(self, now: int, ceiling: int) -> list[int]:
         """Return the sizes to send. `ceiling` is the smaller of the two interfaces' MTUs."""
@@ -42,7 +51,7 @@ class MtuSearch:
             sizes.update(self._low + (self._high - self._low) * n // _SPLITS for n in range(_SPLITS + 1))
         if self.limit and now < self._held_until:
             top = min(top, self.limit)
-        self.trial = self.trial % 0xFFFF + 1
+        self.trial, self._rests_until = self.trial % 0xFFFF + 1, 0
         self._sizes = sorted({min(each // step * step, top) for each in sizes})
         return self._sizes
 
@@ -54,6 +63,7 @@ class MtuSearch:
         largest = largest if largest in sizes else 0
         if largest == self._ceiling:
             self._finish(now, self.limit if self.limit >= largest else 0)
+            self._rests_until = now + _IDLE_RECHECK_TICKS
         elif largest and largest == self.limit and not (self.searching and self._low > largest):
             self._finish(now, largest)
         elif not self.searching or largest > self._low:

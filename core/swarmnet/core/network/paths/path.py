@@ -5,6 +5,8 @@
     SENDING -> READY   the peer has heard native ESP for a while, or hears nothing else
     READY -> NONE      both directions have used native ESP for a while
 
+A path is idle while neither end has traffic for the other. It then sends few full-size probes.
+
 Time is counted in ticks, so a worker that stalls does not blame its peers for the silence.
 """
 
@@ -37,6 +39,8 @@ _UDP_ONLY_PROBES: Final = 3
 _SWITCH_TICKS: Final = 11
 _HOLD_TICKS: Final = 120
 _MAX_HOLD_TICKS: Final = 1800
+_BUSY_TICKS: Final = 60
+"""The time after its last traffic for which a path is not idle. It covers two full-size probes."""
 _MAX_COUNT: Final = 255
 
 
@@ -103,6 +107,8 @@ class Path:
         """The same, but only for the transports that carry the traffic."""
         self._alive_at = self._lost_at = self._needed_at = self._returned_at = 0
         self._hold = _HOLD_TICKS
+        self._busy_until = self._woken_at = 0
+        self._peer_idle = False
 
     def mtu(self, interface_mtu: int) -> int:
         """Return the path MTU if it is known to be below the interface's, otherwise 0."""
@@ -132,6 +138,11 @@ class Path:
         self.blocked = self._was_blocked = True
         self.delivery = Delivery.DEAD
 
+    def note_traffic(self) -> None:
+        """Note that this host may have sent traffic to the peer, whether or not it arrived."""
+        self._wake()
+        self._busy_until = self._now + _BUSY_TICKS
+
     def receive(self, probe: Probe) -> None:
         now = self._now
         if probe.lane:
@@ -156,6 +167,9 @@ class Path:
         self._peer_silence, self._peer_fallen_back = probe.silence, probe.fallen_back
         self._peer_udp_silence = probe.udp_silence
         self._peer_hears = min(probe.silence, probe.udp_silence) < self._late
+        if not probe.idle:
+            self._wake()
+        self._peer_idle = probe.idle
         self.lanes.answer(now, probe.offer, probe.lanes_heard)
         self.search.answer(now, probe.heard_trial, probe.heard_size)
         if self.fallback is not Fallback.NONE:
@@ -182,11 +196,13 @@ class Path:
         # One direction can begin to fail long after the other.
         fresh = self._doubt > 0 and (self._doubt <= _URGENT_TICKS or self._late <= silence <= _URGENT_TICKS)
         urgent = fresh or 0 < self._failing <= _URGENT_TICKS or (search.searching and search.is_due(now))
+        urgent |= now == self._woken_at
         if now < self._send_at and not urgent:
             return []
         self._send_at = now + self._period
-        is_due = self.peer_mtu and search.is_due(now)
-        sizes = search.begin_trial(now, min(interface_mtu, self.peer_mtu)) if is_due else []
+        ceiling = min(interface_mtu, self.peer_mtu)
+        is_due = ceiling and search.is_due(now) and not (self._is_idle() and search.may_rest(now, ceiling))
+        sizes = search.begin_trial(now, ceiling) if is_due else []
         sending = self.fallback is Fallback.SENDING
         probe = Probe(
             False,
@@ -203,11 +219,21 @@ class Path:
             0,
             self.lanes.offer,
             self.lanes.heard(now) if self.lanes.count else 0,
+            now >= self._busy_until,
         )
         both = self.fallback is not Fallback.NONE and (self._doubt or sending or self._peer_fallen_back)
         small = [probe._replace(in_udp=True), probe] if both else [probe]
         small += (probe._replace(lane=each + 1) for each in self.lanes.take_due(now))
         return [probe._replace(in_udp=sending, size=each) for each in sizes] + small if sizes else small
+
+    def _is_idle(self) -> bool:
+        return self._peer_idle and self._now >= self._busy_until
+
+    def _wake(self) -> None:
+        """Measure an idle path in the next tick, because it may have narrowed unnoticed."""
+        if self._is_idle():
+            self._woken_at = self._now + 1
+            self.search.hurry()
 
     def _follow_delivery(self, alive: bool) -> None:
         inbound = self._now - (self._udp_heard_at if self._peer_fallen_back else self._heard_at)

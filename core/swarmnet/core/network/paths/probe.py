@@ -13,9 +13,9 @@ GROUP_MAC: Final = bytes.fromhex("0180c200000e")
 ETHERTYPE: Final = 0x88B5
 TAG_BYTES: Final = 8
 _HEAD: Final = struct.Struct("!II6sHIH")
-_BODY: Final = struct.Struct("!???BBBHHHHHBBH")
+_BODY: Final = struct.Struct("!???BBBHHHHHBBH?")
 PAYLOAD_BYTES: Final = TAG_BYTES + _BODY.size
-_BYTES_OF_0_4: Final = PAYLOAD_BYTES - 4
+_BYTES_OF_0_4: Final = PAYLOAD_BYTES - 5
 _SOURCE_PREFIX: Final = 0x0253
 """Not the endpoints' prefix, so that a probe's source MAC is never an endpoint's."""
 
@@ -37,6 +37,7 @@ class Probe(NamedTuple):
     lane            the number of the lane that it travels through, plus 1; otherwise 0
     offer           whether the sender takes lanes (lanes.Offer)
     lanes_heard     the bit mask of the lanes on which the sender hears the receiver
+    idle            the sender has had no traffic for the receiver lately; never set before 0.6.0
     """
 
     in_udp: bool
@@ -53,6 +54,7 @@ class Probe(NamedTuple):
     lane: int = 0
     offer: int = 0
     lanes_heard: int = 0
+    idle: bool = False
 
 
 def tag(pair_secret: SecretBytes | None, sender: str, receiver: str, *, encrypted: bool) -> bytes:

@@ -9,7 +9,7 @@ from collections.abc import Container, Mapping
 from typing import Final, NamedTuple
 
 from swarmnet.core.network.datapath.desired import Desired, Peer
-from swarmnet.core.network.paths.probe import greeting
+from swarmnet.core.network.paths.probe import TAG_BYTES, greeting
 from swarmnet.worker.network.paths.sockets import Device, ProbeSockets
 from swarmnet.worker.network.paths.tunnel import Carrier
 
@@ -27,7 +27,7 @@ class Greetings:
 
     def __init__(self) -> None:
         self._pairs: dict[bytes, _Pair] = {}
-        """By the payload that the peer sends, as is `_heard_at`."""
+        """By the tag that the peer sends, as is `_heard_at`. The padding differs between releases."""
         self._heard_at: dict[bytes, int] = {}
         self.heard: Mapping[str, frozenset[int]] = {}
         """The indices of the peers whose greetings arrive, by network ID."""
@@ -47,21 +47,21 @@ class Greetings:
                 )
                 sent = greeting(secret, desired.node_id, peer.node_id, network.id)
                 expected = greeting(secret, peer.node_id, desired.node_id, network.id)
-                self._pairs[expected] = _Pair(Device(network.id, network.port), peer, sent)
-        self._heard_at = {payload: at for payload, at in self._heard_at.items() if payload in self._pairs}
+                self._pairs[expected[:TAG_BYTES]] = _Pair(Device(network.id, network.port), peer, sent)
+        self._heard_at = {tag: at for tag, at in self._heard_at.items() if tag in self._pairs}
         self.heard = {id_: each for id_, each in self.heard.items() if id_ in network_ids}
 
     def receive(self, payload: bytes, tick: int) -> None:
-        if payload in self._pairs:
-            self._heard_at[payload] = tick
+        if (tag := payload[:TAG_BYTES]) in self._pairs:
+            self._heard_at[tag] = tick
 
     def tick(self, tick: int, carriers: Mapping[Device, Carrier], sockets: ProbeSockets) -> bool:
         """Greet the peers through the `carriers` that work on this host. Report whether `heard` changed."""
         heard: dict[str, set[int]] = {}
-        for payload, (device, peer, sent) in self._pairs.items():
+        for tag, (device, peer, sent) in self._pairs.items():
             if (carrier := carriers.get(device)) is not None:
                 sockets.send(carrier.by_policy, carrier.headers + sent, (peer.address, carrier.port))
-                if payload in self._heard_at and tick < self._heard_at[payload] + _VALID_TICKS:
+                if tag in self._heard_at and tick < self._heard_at[tag] + _VALID_TICKS:
                     heard.setdefault(device.network_id, set()).add(peer.node_index)
         before, self.heard = self.heard, {id_: frozenset(each) for id_, each in heard.items()}
         return self.heard != before

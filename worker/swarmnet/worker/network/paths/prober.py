@@ -32,6 +32,7 @@ from swarmnet.core.network.paths.probe import TAG_BYTES, decode, tag
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.paths.greetings import Greetings
 from swarmnet.worker.network.paths.sockets import Device, ProbeSockets
+from swarmnet.worker.network.paths.traffic import Traffic
 from swarmnet.worker.network.paths.tunnel import Carrier, Tunnel, blocked, carrier_of, condition
 from swarmnet.worker.network.report import Report
 
@@ -92,6 +93,7 @@ class Prober:
         self._carriers: dict[Device, Carrier] = {}
         self._listening: frozenset[Device] = frozenset()
         self.greetings = Greetings()
+        self._traffic = Traffic(sockets.count_sent)
         self._members: Callable[[], Iterable[Rumor]] = tuple
         self._down: frozenset[str] = frozenset()
         self._results: dict[tuple[str, bool], _Result] = {}
@@ -141,10 +143,14 @@ class Prober:
 
     def applied(self, desired: Desired, report: Report, members: Callable[[], Iterable[Rumor]]) -> None:
         """Take the outcome of applying what `adjust` returned, and the source of the current member list."""
-        carriers = {}
+        carriers, peers = {}, {}
         for network in (form for each in desired.networks for form in each.forms()):
             device, state = Device(network.id, network.port), report.networks.get(network.id)
-            if state is None or state.absent or device not in self._networks:
+            if state is None or state.absent:
+                continue
+            if network.peers:
+                peers[network.id] = network.peers
+            if device not in self._networks:
                 continue
             if not network.encrypted or (state.sending and network.id not in report.lost_keys):
                 carriers[device] = carrier_of(desired, network, state.sending)
@@ -152,6 +158,7 @@ class Prober:
             e.applied is not e.requested for e in self._tunnels.values()
         )
         self._carriers, self._members = carriers, members
+        self._traffic.set_networks(peers)
         if changed:
             for tunnel in self._tunnels.values():
                 tunnel.applied = tunnel.requested
@@ -185,8 +192,11 @@ class Prober:
             self._wake()
         changed |= self._follow_peers()
         self._follow_ports()
+        busy = self._traffic.tick(self._ticks)
         for tunnel in self._tunnels.values():
             path, is_running = tunnel.path, self._peers[tunnel.peer.node_id].presence is Presence.RUNNING
+            if tunnel.peer.node_id in busy:
+                path.note_traffic()
             if self._mtu and tunnel.carriers and (probes := path.tick(self._mtu, is_running)):
                 tunnel.send(probes, self._sockets)
             if tunnel.opens_by and not self._is_worth_waiting_for(tunnel):

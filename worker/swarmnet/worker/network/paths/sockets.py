@@ -23,6 +23,7 @@ from swarmnet.worker.network.ipsec.xfrm import put_policy
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
 from swarmnet.worker.network.overlay import tunnels
 from swarmnet.worker.network.overlay.namespaces import in_namespace_at
+from swarmnet.worker.network.paths.traffic import count_sent
 
 log = structlog.get_logger()
 
@@ -101,6 +102,9 @@ class ProbeSockets:
             except OSError:  # the device went down or was replaced
                 self._broken.add(receiver)
         return payloads
+
+    def count_sent(self, network_id: str) -> int | None:
+        return count_sent(self._namespace_of(network_id))
 
     def source_ports(self) -> dict[str, int]:
         """Return the new source ports of peers' ESP in UDP, by address. The first call begins to listen."""
