@@ -25,7 +25,10 @@ _CASES: Final = {
     "wireguard": "WireGuard",
     "docker": "Docker as it ships",
     "docker-offload": "Docker with offload",
+    "docker-equal": "Docker with iptables and swarmnet's cipher, tag and replay window",
+    "docker-ufw": "Docker with iptables and ufw",
     "swarmnet": "swarmnet",
+    "ufw": "swarmnet with ufw",
     "swarmnet-offload": "swarmnet with --esp-offload",
     "udp-offload": "swarmnet with --esp-offload, ESP in UDP",
     "floor": "swarmnet without the hosts' firewall and connection tracking",
@@ -43,8 +46,10 @@ _UNITS: Final = {
     "udp": "instructions per byte of 1,200-byte datagrams",
 }
 _COMPARISONS: Final = (
-    ("swarmnet", "wireguard", {"bulk": 0.81, "trips": 0.92}),
-    ("swarmnet", "docker", {"bulk": 1.03}),
+    ("swarmnet", "wireguard", {"bulk": 0.86, "trips": 0.93, "udp": 1.00}),
+    ("swarmnet", "docker", {"bulk": 1.10}),
+    ("swarmnet", "docker-equal", {"bulk": 1.00}),
+    ("ufw", "docker-ufw", {}),
     ("swarmnet", "vxlan", {}),
     ("tracking", "docker", {}),
     ("floor", "docker", {}),

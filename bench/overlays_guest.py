@@ -102,6 +102,16 @@ def _docker_with_offload(pair: Pair) -> None:
     setups.docker(pair)
 
 
+def _docker_with_ufw(pair: Pair) -> None:
+    setups.docker(pair, in_iptables=True)
+    setups.ufw(pair)
+
+
+def _with_ufw(pair: Pair) -> None:
+    setups.ufw(pair)
+    setups.swarmnet(pair)
+
+
 def _without_firewall(pair: Pair) -> None:
     setups.swarmnet(pair)
     pair.both("nft flush ruleset")
@@ -119,6 +129,9 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
     "wireguard": setups.wireguard,
     "docker": setups.docker,
     "swarmnet": default_install,
+    "docker-equal": lambda pair: setups.docker(pair, in_iptables=True, equal_cipher=True),
+    "docker-ufw": _docker_with_ufw,
+    "ufw": _with_ufw,
     "floor": _without_firewall,
     "tracking": _only_tracking,
     "udp": lambda pair: setups.swarmnet(pair, encap=True),

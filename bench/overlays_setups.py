@@ -15,6 +15,7 @@ from typing import Final
 from tests.kernel.hosts import CURRENT, Lab, epochs
 from tests.kernel.policies import Task, make_policy, make_rules, state_of
 
+from swarmnet.core.limits import ESP_REPLAY_WINDOW_PACKETS
 from swarmnet.core.network.datapath.balancing import VirtualIp
 
 _LINK_UP_S: Final = 4
@@ -106,19 +107,44 @@ def vxlan(pair: Pair, mtu: int = 1450) -> None:
     pair.target = "10.0.1.2"
 
 
-def docker(pair: Pair) -> None:
-    """Replicate Docker's encrypted overlay: AES-128, a 64-bit ICV, no replay window, selection by a mark."""
-    vxlan(pair, 1424)
+def docker(pair: Pair, *, in_iptables: bool = False, equal_cipher: bool = False) -> None:
+    """Replicate Docker's encrypted overlay: AES-128, a 64-bit ICV, no replay window, selection by a mark.
+
+    With `equal_cipher` it has swarmnet's key size, ICV, replay window and MTU.
+    """
+    vxlan(pair, 1416 if equal_cipher else 1424)
     out, back = "src 10.133.0.$I dst 10.133.0.$PEER", "src 10.133.0.$PEER dst 10.133.0.$I"
-    esp, match = "reqid 7 mode transport", "udp dport 4789 @th,96,24 77 counter"
+    esp, cipher = "reqid 7 mode transport", "aead 'rfc4106(gcm(aes))'"
+    digits, icv = (
+        (72, f"128 flag esn replay-window {ESP_REPLAY_WINDOW_PACKETS}") if equal_cipher else (40, "64")
+    )
     pair.both(f"""
-        ip xfrm state add {out} proto esp spi 100$I {esp} aead 'rfc4106(gcm(aes))' 0x{"$I" * 40} 64
-        ip xfrm state add {back} proto esp spi 100$PEER {esp} aead 'rfc4106(gcm(aes))' 0x{"$PEER" * 40} 64
-        ip xfrm policy add {out} proto udp dport 4789 dir out mark 7 tmpl {out} proto esp spi 100$I {esp}
-        nft 'table ip d {{
-            chain o {{ type route hook output priority mangle; {match} meta mark set 7; }}
-            chain i {{ type filter hook input priority raw; meta secpath missing {match} drop; }}
-        }}'""")
+        ip xfrm state add {out} proto esp spi 100$I {esp} {cipher} 0x{"$I" * digits} {icv}
+        ip xfrm state add {back} proto esp spi 100$PEER {esp} {cipher} 0x{"$PEER" * digits} {icv}
+        ip xfrm policy add {out} proto udp dport 4789 dir out mark 7 tmpl {out} proto esp spi 100$I {esp}""")
+    (_docker_iptables if in_iptables else _docker_nftables)(pair)
+
+
+def _docker_nftables(pair: Pair) -> None:
+    match = "udp dport 4789 @th,96,24 77 counter"
+    pair.both(f"""nft 'table ip d {{
+        chain o {{ type route hook output priority mangle; {match} meta mark set 7; }}
+        chain i {{ type filter hook input priority raw; meta secpath missing {match} drop; }}
+    }}'""")
+
+
+def _docker_iptables(pair: Pair) -> None:
+    """Load Docker's recorded rules, the overlay's two, and the raw rule that Docker 28 adds per container."""
+    has_vni = "7,32 0 0 4294963252,7 0 0 0,64 0 0 4,116 0 0 8,21 0 1 77,6 0 0 1,6 0 0 0"
+    match = f"-p udp --dport 4789 -m bpf --bytecode '{has_vni}'"
+    pair.both(f"""nft flush ruleset; iptables-restore </rules/docker.iptables
+        iptables -t mangle -A OUTPUT {match} -j MARK --set-mark 7
+        iptables -I INPUT -m policy --dir in --pol none {match} -j DROP
+        iptables -t raw -A PREROUTING -d 172.18.0.3 ! -i docker_gwbridge -j DROP""")
+
+
+def ufw(pair: Pair) -> None:
+    pair.both("iptables-restore --noflush </rules/ufw.iptables")
 
 
 def wireguard(pair: Pair) -> None:

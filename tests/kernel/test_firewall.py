@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import subprocess
 import sys
@@ -31,11 +32,11 @@ from swarmnet.cli.lab.demo.attacks import count_drops
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.firewall.egress import isolation_rules
+from swarmnet.core.network.firewall.egress import egress_rules, is_input_from_sandboxes, isolation_rules
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD
 from swarmnet.core.network.firewall.model import RuleSet
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
-from swarmnet.core.network.firewall.quotas import conntrack_quota
+from swarmnet.core.network.firewall.quotas import Reassembly, conntrack_quota, fragment_quota
 from swarmnet.worker.network.firewall.firewall import (
     Firewall,
     Iptables,
@@ -129,13 +130,15 @@ def test_unpublishing_the_last_port_removes_all_port_rules(host: Host) -> None:
 
 def test_upgrade_replaces_the_untagged_rules_of_0_1_0(host: Host) -> None:
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
-    ours = rules(host)
+    ours, gateway = rules(host), host.datapath._gateway
+    for each in (gateway.firewall, host.datapath._ports.firewall):  # with the input rules that 0.1.0 had
+        had = (*each.rules.rules, *filter(is_input_from_sandboxes, each.rules.replaces))
+        host.run(Iptables(replace(each.rules, rules=had), "iptables").install())
     for command in ("iptables", "ip6tables"):
         untagged = re.sub(" -m comment --comment swarmnet-(egress|ports)", "", run(host, f"{command}-save"))
         in_builtin_chains = untagged.replace("-A swarmnet-egress.input", "-A INPUT")
         run(host, f"{command}-restore", stdin=re.sub(".*swarmnet-egress.input.*\n", "", in_builtin_chains))
-    assert len(rules(host)) == len(ours) - 2
-    assert rules(host) != ours
+    assert any(each.startswith("-A INPUT") for each in rules(host))
     transit = "-A FORWARD -i eth0 -o eth0 -m comment --comment sn-egress -j DROP"
     run(host, "iptables", *transit.split())
     host.restart()
@@ -154,11 +157,68 @@ def test_upgrade_moves_the_conntrack_quota_out_of_the_way_of_tunnel_packets(host
     assert hooks == ["type nat hook"]
 
 
+def chains_of_tunnel_packets(host: Host) -> set[str]:
+    listed = (each.get("chain", {}) for each in json.loads(run(host, "nft", "-j", "list chains"))["nftables"])
+    return {
+        f"{each['table']} {each['name']}"
+        for each in listed
+        if each.get("hook", "forward") != "forward" and each["type"] != "nat" and each["family"] != "netdev"
+    }
+
+
+def test_upgrade_leaves_tunnel_packets_only_the_isolation_chains(host: Host) -> None:
+    for each in (replace(ACCEPT_IPSEC, on_demand=False), egress_rules(["172.18.0.0/16"])):
+        host.run(Iptables(each, "iptables").install())
+    limits = dict.fromkeys((4, 6), Reassembly(4 << 20, 30))
+    host.run(Nftables(fragment_quota(limits, on_bridge=False)).install())
+    assert {"filter INPUT", "filter OUTPUT", "swarmnet-fragments prerouting"} <= chains_of_tunnel_packets(
+        host
+    )
+    host.restart()
+    host.run(Iptables(ACCEPT_IPSEC, "iptables").install())  # the worker does so only with ESP
+    host.apply(publishing(host, HostPort("tcp", 8080, 80)))
+    beside_guard = chains_of_tunnel_packets(host) - {"swarmnet input", "swarmnet output"}
+    assert beside_guard == {"swarmnet-isolation input", "swarmnet-isolation postrouting"}
+
+
+def admitting_chains(host: Host) -> list[str]:
+    return [each.split()[1] for each in rules(host) if ACCEPT_IPSEC.name in each]
+
+
+@pytest.mark.parametrize("command", ["iptables -P INPUT DROP", "ip6tables -A OUTPUT -j REJECT"])
+def test_tunnels_are_admitted_once_iptables_begins_to_filter(host: Host, command: str) -> None:
+    assert not host.run(host.datapath._install_guard())  # without ESP, `start` skips it
+    passes: SimpleQueue[str] = SimpleQueue()
+
+    async def admit() -> None:
+        passes.put(await host.datapath.admit_tunnels())
+
+    watching = asyncio.run_coroutine_threadsafe(watch(lambda: None, admit), host._loop)
+    try:
+        passes.get(timeout=TIMEOUT_S)
+        assert admitting_chains(host) == []
+        run(host, *command.split())
+        assert passes.get(timeout=TIMEOUT_S) == ""
+        assert admitting_chains(host) == [command.split()[2]]
+    finally:
+        watching.cancel()
+
+
+def test_a_stopped_worker_leaves_tunnels_admitted(host: Host) -> None:
+    assert not host.run(host.datapath._install_guard())
+    host.apply(publishing(host))
+    host.run(host.datapath.close())
+    host.datapath = host.new_datapath()
+    assert admitting_chains(host) == ["INPUT", "OUTPUT"] * 2
+
+
 def test_externally_removed_rules_are_detected_immediately(host: Host) -> None:
     """Removal by iptables or nft is detected. The worker's own changes and foreign rules are ignored."""
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
     notifications: SimpleQueue[None] = SimpleQueue()
-    watching = asyncio.run_coroutine_threadsafe(watch(lambda: notifications.put(None)), host._loop)
+    watching = asyncio.run_coroutine_threadsafe(
+        watch(lambda: notifications.put(None), host.datapath.admit_tunnels), host._loop
+    )
     try:
         host.run(asyncio.sleep(0))  # let the watch start
         host.apply(publishing(host, HostPort("tcp", 8081, 80)))
@@ -296,6 +356,7 @@ def test_unprivileged_host_user_cannot_send_on_encrypted_networks(lab: Lab) -> N
 
 def test_accept_rules_go_in_the_iptables_backend_that_the_host_uses(host: Host) -> None:
     """The guard and an old copy of the rules are in the other backend, as on hosts without nft."""
+    run(host, "iptables", "-P", "INPUT", "DROP")
     guard = Iptables(GUARD, "iptables-legacy")
     for each in (guard, Iptables(ACCEPT_IPSEC, guard.name)):
         host.run(each.install())

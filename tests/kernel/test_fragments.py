@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
+import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
@@ -98,11 +99,21 @@ def test_incomplete_fragments_do_not_exhaust_reassembly_memory(egress: EgressPat
     for length in (8, 1200):
         flood(egress, length)
     assert egress.reassembles()
+    assert egress.host.run(egress.host.datapath.quota_drops())["fragments", ""] > 0
     rules = egress.host.datapath._gateway.quotas["swarmnet-fragments"]
     assert not egress.host.run(rules.repair())
     egress.host.run(rules.remove())
     flood(egress, 1200)
     assert not egress.reassembles(0.2), "the control"
+
+
+def test_a_rebuilt_bridge_has_the_quota(egress: EgressPath) -> None:
+    host = egress.host
+    host.here(lambda: subprocess.run(["ip", "link", "delete", "sn-egress"], check=True))
+    assert "NOT" not in str(host.run(host.datapath.reconcile()).repairs)
+    egress.flood_by_raw_socket(1200)
+    assert egress.reassembles()
+    assert host.run(host.datapath.quota_drops())["fragments", ""] > 0
 
 
 def test_kernel_generated_fragments_are_not_limited(egress: EgressPath) -> None:

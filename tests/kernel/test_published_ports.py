@@ -230,10 +230,10 @@ def test_tasks_cannot_reach_the_host_loopback(hosts: tuple[Host, Host, Host]) ->
 
         program = "tc", "qdisc", "del", "dev", path.name, "clsact"
         assert not is_delivered_after("true")
-        assert not is_delivered_after("iptables", "-F", "INPUT")
+        assert not is_delivered_after("nft", "flush chain inet swarmnet-isolation input")
         one.run(one.datapath.reconcile())
         assert not is_delivered_after(*program)
-        assert is_delivered_after("iptables", "-F", "INPUT"), "the control"
+        assert is_delivered_after("nft", "flush chain inet swarmnet-isolation input"), "the control"
 
 
 def udp_round_trip(client: socket.socket, address: str, port: int, server: socket.socket) -> bool:

@@ -73,11 +73,12 @@ def port(place: str, link: str, *options: str) -> Kind:
 
 
 def table(place: str, name: str, chain: str, *damages: str) -> Kind:
+    hook = "ingress device sn-egress" if name.startswith("netdev") else "input"
     commands = (
         f"delete table {name}",
         f"insert rule {name} {chain} accept",
         f"add table {name} {{ flags dormant; }}",
-        f"add chain {name} stray {{ type filter hook input priority 0; policy drop; }}",
+        f"add chain {name} stray {{ type filter hook {hook} priority 0; policy drop; }}",
         *(each.replace("%", name) for each in damages),
     )
     return kind(place, f"nft -s list table {name}", *(f"nft '{each}'" for each in commands))
@@ -186,7 +187,7 @@ NFTABLES = (
         "add chain % forward { policy accept; }",
         'add element % destinations { 02:00:00:00:00:09 : "0:1" }',
     ),
-    table("host", "inet swarmnet-fragments", "prerouting"),
+    table("host", "netdev swarmnet-fragments", "ingress"),
     table("host", "inet swarmnet-silence", "prerouting"),
     kind(
         "host",

@@ -80,6 +80,9 @@ class QuietKernel(Kernel):
     def admit_resolved(self, sandbox_id: str, name: str, addresses: object) -> None:
         return None
 
+    async def admit_tunnels(self):
+        return ""
+
     async def plaintext_senders(self, since=0):
         return {}
 

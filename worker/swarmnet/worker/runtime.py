@@ -59,6 +59,7 @@ class Datapath(Kernel, node_queries.Kernel, ProbedDatapath, Protocol):
     def capture_dns(self, sandbox_id: str, captured: Captured) -> None: ...
     @property
     def egress_evictions(self) -> int: ...
+    async def admit_tunnels(self) -> str: ...
     async def quota_drops(self) -> Counts | None: ...
     async def policy_counters(self) -> dict[str, dict[str, int]]: ...
     async def prepare(self) -> None: ...
@@ -142,6 +143,7 @@ class Runtime:
         )
         self.agent = Agent(self.network, TaskReconciler(executors, sweep), self._report, external)
         self.quotas = QuotaWatch(datapath.quota_drops, partial(self.conditions.set, "quotas"))
+        self._admit_tunnels = datapath.admit_tunnels
         self._plaintext_senders = datapath.plaintext_senders
         self.abilities = Abilities(datapath, self._changed, runs_tasks=not config.network_only)
         datapath.on_soft_limit, datapath.on_flush = self.agent.wake, self.agent.repair
@@ -171,7 +173,7 @@ class Runtime:
             self.quotas.run(),
             self.paths.run(),
             plaintext_sinks.watch(self._plaintext_senders, partial(self.conditions.set, "plaintext")),
-            firewall_watch.watch(self.agent.repair),
+            firewall_watch.watch(self.agent.repair, self._admit_tunnels),
         )
         self._jobs = [asyncio.create_task(supervised(work)) for work in (*more, *own, self.underlay.run())]
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
-from swarmnet.core.network.datapath.egress import EGRESS, open_ranges
+from swarmnet.core.network.datapath.egress import EGRESS, LOOPBACK, open_ranges
 from swarmnet.core.network.datapath.gate import ADMITTED, MARK_MASK
 from swarmnet.core.network.datapath.ports import DAEMON_PORTS, closed_vxlan_ports
 from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK
@@ -43,6 +43,15 @@ _NO_INVALID: Final = Rule(_FORWARD, "drop", in_link=EGRESS, state="invalid")
 _NO_UNSOLICITED: Final = Rule(
     _FORWARD, "drop", out_link=EGRESS, state=Not(("established", "related", "dnat"))
 )
+NO_LOOPBACK: Final = Rule(
+    _INPUT, "drop", in_link=EGRESS, destination=LOOPBACK, state=Not(("established", "related"))
+)
+"""Published ports need route_localnet, which would let sandboxes connect to the host's loopback addresses."""
+
+
+def is_input_from_sandboxes(rule: Rule) -> bool:
+    """Report whether isolation rules in nftables make this rule of another set redundant."""
+    return rule.chain == _INPUT and rule.in_link == EGRESS
 
 
 def isolation_rules(
@@ -67,6 +76,7 @@ def isolation_rules(
             if version_of(e) == 4
         ),
         *_no_vxlan(vxlan_port),
+        NO_LOOPBACK,
         _NO_INVALID,
         *(each._replace(action=_RESTRICTED) for each in _FROM_SANDBOX),
         _NO_UNSOLICITED,

@@ -48,6 +48,7 @@ ACCEPT_IPSEC: Final = RuleSet(
         _IN._replace(action="accept", ipsec="transport"),
         _OUT._replace(action="accept", ipsec="transport", last=True),  # after the guard's rule for users
     ),
+    on_demand=True,
 )
 """Rules that let encrypted networks through an iptables firewall that drops by default.
 

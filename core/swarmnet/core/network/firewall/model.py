@@ -8,7 +8,8 @@ ends need different rules, each such rule names its back end in `only`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import filterfalse
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 Backend: TypeAlias = Literal["nftables", "iptables"]
@@ -35,10 +36,12 @@ class Chain(NamedTuple):
     called `name` or else after the hook.
     """
 
-    hook: Literal["prerouting", "input", "forward", "output", "postrouting", ""]
+    hook: Literal["ingress", "prerouting", "input", "forward", "output", "postrouting", ""]
     table: Literal["filter", "mangle", "nat", "raw"] = "filter"
     priority: int = FILTER
     name: str = ""
+    link: str = ""
+    """The link of an ingress hook, which must exist. Only nftables has these hooks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +147,9 @@ class RuleSet:
     `declarations` are nftables objects that `Rule.nft` refers to. With `keep_table`, an update flushes the
     table and does not recreate it: connections may refer to its objects, and a packet can miss both a chain
     and its replacement. `replaces` are rules that release 0.1.0 installed in place of these.
+
+    Rules `on_demand` only override other programs' drops. They stay out of the iptables chains that nothing
+    else uses, because even an empty chain costs each packet about 200 instructions.
     """
 
     name: str
@@ -151,6 +157,18 @@ class RuleSet:
     declarations: tuple[str, ...] = ()
     keep_table: bool = False
     replaces: tuple[Rule, ...] = ()
+    on_demand: bool = False
+
+    @property
+    def table(self) -> str:
+        """The family and name of the nftables table."""
+        # Unlike inet, netdev survives the removal of the link on all kernels.
+        return f"{'netdev' if self.rules and self.rules[0].chain.link else 'inet'} {self.name}"
+
+    def without(self, is_omitted: Callable[[Rule], bool]) -> RuleSet:
+        """Return the set without some rules. It still removes their copies of release 0.1.0."""
+        kept, omitted = filterfalse(is_omitted, self.rules), filter(is_omitted, self.rules)
+        return replace(self, rules=tuple(kept), replaces=(*self.replaces, *omitted))
 
     def rules_for(self, backend: Backend) -> list[Rule]:
         """Return the rules for a back end. Raise Unsupported if all rules are for the other one."""

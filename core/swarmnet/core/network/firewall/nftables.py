@@ -1,4 +1,4 @@
-"""The nftables renderer: a rule set as one table of the inet family.
+"""The nftables renderer: a rule set as one table.
 
 Protocols without a port match are written as numbers. nft looks most names up in /etc/protocols, which a host
 may lack.
@@ -22,7 +22,7 @@ def transaction(rule_set: model.RuleSet, *, recreate: bool = False) -> str:
     `recreate` deletes the table first even if the rule set asks to keep it.
     """
     clear = "flush" if rule_set.keep_table and not recreate else "delete"
-    return f"add table inet {rule_set.name}\n{clear} table inet {rule_set.name}\n{table(rule_set)}"
+    return f"add table {rule_set.table}\n{clear} table {rule_set.table}\n{table(rule_set)}"
 
 
 def table(rule_set: model.RuleSet) -> str:
@@ -39,7 +39,7 @@ def table(rule_set: model.RuleSet) -> str:
             *(f"  {each}" for each in _chain(chain, rules)),
             "}",
         ]
-    return "".join([f"table inet {rule_set.name} {{\n", *(f"  {line}\n" for line in lines), "}\n"])
+    return "".join([f"table {rule_set.table} {{\n", *(f"  {line}\n" for line in lines), "}\n"])
 
 
 def dynamic_set(name: str, key_type: str, *, timeout: bool = True) -> str:
@@ -68,7 +68,8 @@ def over_flows(version: int, key: str, limit: int) -> list[str]:
 def _chain(chain: model.Chain, rules: Sequence[Rule]) -> Iterator[str]:
     if chain.hook:
         kind = "nat" if chain.table == "nat" else "route" if chain[:2] == ("output", "mangle") else "filter"
-        yield f"type {kind} hook {chain.hook} priority {chain.priority}; policy accept;"
+        device = f' device "{chain.link}"' if chain.link else ""
+        yield f"type {kind} hook {chain.hook}{device} priority {chain.priority}; policy accept;"
     if shared := model.shared_link(rules):
         field, link = shared
         yield f"{_MATCHES[field](rules[0], Not(link))[0]} accept"

@@ -21,6 +21,7 @@ from swarmnet.core.network.datapath.egress import EGRESS, LOOPBACK
 from swarmnet.core.network.datapath.gate import MARK_MASK
 from swarmnet.core.network.datapath.ports import host_subnet
 from swarmnet.core.network.datapath.steered import LANE_PORTS, Steered
+from swarmnet.core.network.firewall.egress import NO_LOOPBACK
 from swarmnet.core.network.firewall.model import (
     MANGLE,
     SRCNAT,
@@ -77,13 +78,7 @@ def port_rules(
     # Connections from the host and from its sandboxes are masqueraded so that replies return to the host.
     nat = Chain("postrouting", "nat", SRCNAT)
     rules = (
-        Rule(
-            Chain("input"),
-            "drop",
-            in_link=EGRESS,
-            destination=LOOPBACK,
-            state=Not(("established", "related")),
-        ),
+        NO_LOOPBACK,
         *_source_filters(forwards, subnets, relayed, fallback),
         *fallback,
         *_translations(forwards),

@@ -111,15 +111,18 @@ class Reassembly(NamedTuple):
     timeout_s: int
 
 
-def fragment_quota(limits: Mapping[int, Reassembly]) -> RuleSet:
+def fragment_quota(limits: Mapping[int, Reassembly], *, on_bridge: bool = True) -> RuleSet:
     """Return the rules that limit a sandbox's share of the memory for IP reassembly. `limits`: by IP version.
 
     Only a sandbox that writes its own headers can send fragments that are never completed, and its port
     filter marks such packets (datapath/ebpf.py). Fragments from packet sockets are dropped, because their
     frames can be padded to any size. Fragments from raw sockets, as ping uses, are rate-limited.
+
+    Tunnel packets do not pass rules that are `on_bridge`.
     """
-    chain = Chain("prerouting", "mangle", -450)  # before reassembly
-    # Testing the mark first spares tunnel packets the comparison of a link's name.
+    # Both hooks come before reassembly.
+    chain = Chain("ingress", link=EGRESS) if on_bridge else Chain("prerouting", "mangle", -450)
+    # Testing the mark first spares most packets the comparison of a link's name.
     unmarked = f"meta mark != {FROM_PACKET_SOCKET} meta mark != {FROM_RAW_SOCKET}"
     rules, sets = [Rule(chain, "accept", nft=unmarked), Rule(chain, "accept", in_link=Not(EGRESS))], []
     for version, source, fragment in (

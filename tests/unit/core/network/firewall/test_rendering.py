@@ -108,7 +108,8 @@ def test_nft_accepts_rules_without_protocol_and_service_names(tmp_path: Path, na
     hide = "".join(
         f"[ ! -e {each} ] || mount --bind {empty} {each}; " for each in ("/etc/protocols", "/etc/services")
     )
-    command = ["unshare", "--net", "--mount", "sh", "-c", hide + "nft --check --file -"]
+    check = "ip link add sn-egress type bridge; nft --check --file -"
+    command = ["unshare", "--net", "--mount", "sh", "-c", hide + check]
     result = subprocess.run(command, input=RENDERED[name], text=True, capture_output=True, check=False)
     assert (result.returncode, result.stderr) == (0, "")
 

@@ -75,6 +75,7 @@ class Datapath:
         self._started = self._has_applied = False
         self._guard: firewall.Firewall | None = None
         self._accept_ipsec: firewall.Firewall | None = None
+        self._admitting = asyncio.Lock()
         self._firewall_seen = ""
         self._gateway = EgressGateway(egress_subnets, partial(self._run, self._writer.read_host), run_dir)
         self._ports = HostPorts(run_dir / "ports.json", self._run)
@@ -126,6 +127,7 @@ class Datapath:
         await self._gateway.update(desired, beside=self._guard)
         self._has_applied = True
         report = await self._run(self._write, desired, self._host_setup())
+        await self._gateway.follow_bridge()
         await self._gateway.exempt(report.egress, beside=self._guard)
         await self._ports.update(desired, report.egress, self._gateway)
         self.on_applied(desired)
@@ -164,8 +166,10 @@ class Datapath:
 
         The report also mentions conflicts over published ports.
         """
+        await self._gateway.follow_bridge()
         repaired = await self._repair_firewall()
         report = await self._run(self._writer.reconcile, self._host_setup())
+        await self._gateway.follow_bridge()
         if self._has_applied:
             await self._gateway.exempt(report.egress, beside=self._guard)
             await self._gateway.follow_host()
@@ -173,6 +177,11 @@ class Datapath:
         repairs = report.repairs | ({"": notices} if notices else {})
         conflicts = ", ".join(self._ports.poll())
         return replace(report, repairs=repairs, conflicts=conflicts, unpublished=self._ports.unpublished)
+
+    async def admit_tunnels(self) -> str:
+        """Let encrypted networks through the iptables chains that are in use. Return a summary of repairs."""
+        async with self._admitting:
+            return await firewall.repair([self._accept_ipsec])
 
     async def counters(self) -> dict[str, int]:
         """Return the kernel's counters of encrypted, decrypted and rejected packets, by name."""
@@ -277,6 +286,9 @@ class Datapath:
         if self._expiries is not None:
             self._expiries.close()
             self._expiries = None
+        if self._has_applied and self._accept_ipsec is not None:  # nothing will watch for a new firewall
+            with suppress(OSError, firewall.CommandFailed):
+                await firewall.update(self._accept_ipsec, replace(ACCEPT_IPSEC, on_demand=False), None)
         await self._ports.close()
         await self._run(self._sinks.close)
         await self._run(self._writer.close)
@@ -336,8 +348,9 @@ class Datapath:
         if state and state == self._firewall_seen:
             return ""
         gateway = self._gateway
-        urgent = self._guard, gateway.firewall, gateway.isolation, self._ports.firewall, self._accept_ipsec
-        repaired = await firewall.repair((*urgent, *gateway.quotas.values()))
+        urgent = self._guard, gateway.firewall, gateway.isolation, self._ports.firewall
+        summaries = await firewall.repair((*urgent, *gateway.quotas.values())), await self.admit_tunnels()
+        repaired = "; ".join(filter(None, summaries))
         self._firewall_seen = ""
         with suppress(OSError):
             if not repaired and state == await self._run(firewall_state):  # moved rules are not reported

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -32,6 +32,7 @@ log = structlog.get_logger()
 _IPV6: Final = Path("/proc/sys/net/ipv6")
 _LEGACY: Final = "iptables-legacy"
 _LEGACY_FAMILIES: Final = {_LEGACY: xtables.IPV4, "ip6tables-legacy": xtables.IPV6}
+_ANY_TAG: Final = " --comment swarmnet"
 _own_commands: Final = deque[int](maxlen=100)
 
 
@@ -101,14 +102,12 @@ class Nftables(Firewall):
         return True
 
     async def remove(self) -> None:
-        await _run(
-            "nft", "-f", "-", stdin=f"add table inet {self.rules.name}\ndelete table inet {self.rules.name}\n"
-        )
+        await _run("nft", "-f", "-", stdin=f"add table {self.rules.table}\ndelete table {self.rules.table}\n")
 
     async def _list(self) -> str:
         """Return the table as nft lists it, without the counters and set elements that packets change."""
         terse = ["--terse"] if " dynamic" in nftables.table(self.rules) else []
-        return await _run("nft", "--numeric", "--stateless", *terse, "list", "table", "inet", self.rules.name)
+        return await _run("nft", "--numeric", "--stateless", *terse, "list", "table", self.rules.table)
 
 
 @dataclass
@@ -124,11 +123,20 @@ class Iptables(Firewall):
     async def repair(self) -> bool:
         wanted = {each: list(iptables.render_set(self.rules, each)) for each in _ip_versions()}
         changed = [await self._replace(version, lines) for version, lines in wanted.items()]
-        return any(changed)
+        return any(changed) and not self._is_on_demand
 
     async def remove(self) -> None:
         for version in _ip_versions():
             await self._replace(version, ())
+
+    @property
+    def _is_nft(self) -> bool:
+        """Whether the command is iptables-nft, which creates chains singly and announces its changes."""
+        return "nft" in _resolve(self.name).name
+
+    @property
+    def _is_on_demand(self) -> bool:
+        return self.rules.on_demand and self._is_nft
 
     async def _replace(self, version: int, wanted: Sequence[iptables.Line]) -> bool:
         """Make `wanted` the set's only rules, atomically for each table.
@@ -137,14 +145,17 @@ class Iptables(Firewall):
         appended, as Docker does for a new bridge, is routine.
         """
         command = self.name if version == 4 else self.name.replace("iptables", "ip6tables")
-        listed = await _list_iptables(command, required=bool(wanted))
+        listed, dropping = await _list_iptables(command, required=bool(wanted))
+        tag, prefix = f" --comment {self.rules.name} ", f"{self.rules.name}."
+        in_use = dropping | {_chain(each) for each in listed.get("filter", ()) if _ANY_TAG not in each}
+        if self._is_on_demand:
+            wanted = [each for each in wanted if _chain(each.text) in in_use]
         script, was_damaged = [], False
         for table in sorted({each.table for each in wanted} | listed.keys()):
             first = [each.text for each in wanted if each.table == table and not each.last]
             last = [each.text for each in wanted if each.table == table and each.last]
             present = listed.get(table, [])
             legacy = untagged_rules(self.rules, version, present)
-            tag, prefix = f" --comment {self.rules.name} ", f"{self.rules.name}."
             own = [each for each in present if tag in each or each.startswith(prefix) or each in legacy]
             complete = sorted(own, key=_chain) == sorted([*first, *last], key=_chain)
             was_damaged |= not complete or any(e not in _reachable(_chain(e), present) for e in last)
@@ -156,31 +167,50 @@ class Iptables(Firewall):
                 script += [*(f"-X {each}" for each in old - new), "COMMIT"]
         if script:  # an unchanged table is left out: the kernel may lack it
             await _run(f"{command}-restore", "-w", "--noflush", stdin="\n".join([*script, ""]))
+            await self._delete_emptied(command, listed.get("filter", ()), in_use, wanted)
         return was_damaged
+
+    async def _delete_emptied(
+        self, command: str, before: Iterable[str], in_use: set[str], wanted: Sequence[iptables.Line]
+    ) -> None:
+        """Delete the filter chains on the tunnels' path from which this set has removed the last rule."""
+        emptied = set(map(_chain, before)) - in_use - {_chain(e.text) for e in wanted if e.table == "filter"}
+        for chain in emptied & {"INPUT", "OUTPUT"} if self._is_nft else ():
+            with suppress(CommandFailed):  # iptables refuses if the chain is still in use, and before 1.8.8
+                await _run(command, "-w", "-X", chain)
 
 
 def _ip_versions() -> tuple[int, ...]:
     return (4, 6) if _IPV6.exists() else (4,)
 
 
-async def _list_iptables(command: str, *, required: bool) -> dict[str, list[str]]:
-    """Return all programs' iptables rules by table. A missing command has none, unless it is `required`."""
-    rules: dict[str, list[str]] = {}
+class _Listing(NamedTuple):
+    rules: dict[str, list[str]]
+    """By table."""
+    dropping: set[str]
+    """The filter table's chains that drop by policy."""
+
+
+async def _list_iptables(command: str, *, required: bool) -> _Listing:
+    """Return all programs' iptables rules. A missing command has none, unless it is `required`."""
+    listing = _Listing({}, set())
     if command in _LEGACY_FAMILIES and not _LEGACY_FAMILIES[command].used_tables():
-        return rules
+        return listing
     try:
         saved = await _run(f"{command}-save")
     except FileNotFoundError:
         if required:
             raise
-        return rules
+        return listing
     table = ""
     for line in saved.splitlines():
         if line.startswith("*"):
             table = line[1:]
         elif line.startswith("-A "):
-            rules.setdefault(table, []).append(line.removeprefix("-A "))
-    return rules
+            listing.rules.setdefault(table, []).append(line.removeprefix("-A "))
+        elif table == "filter" and line.startswith(":") and " DROP " in line:
+            listing.dropping.add(_chain(line[1:]))
+    return listing
 
 
 def _commands(
@@ -315,8 +345,8 @@ async def foreign_rules(table: str) -> list[str]:
     rules: list[str] = []
     for name in ("iptables", _LEGACY):
         with suppress(OSError, CommandFailed):  # this host lacks the variant
-            rules += (await _list_iptables(name, required=False)).get(table, [])
-    return [each for each in rules if " --comment swarmnet" not in each]
+            rules += (await _list_iptables(name, required=False)).rules.get(table, [])
+    return [each for each in rules if _ANY_TAG not in each]
 
 
 async def repair(firewalls: Iterable[Firewall | None]) -> str:

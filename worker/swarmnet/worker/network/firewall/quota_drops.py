@@ -16,7 +16,7 @@ from swarmnet.core.network.firewall.quotas import CONNTRACK, FRAGMENTS, NAT_PORT
 from swarmnet.worker.network.firewall import tables, xtables
 from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.netlink import AF_INET, AF_INET6, NETLINK_NETFILTER, Netlink
-from swarmnet.worker.network.netlink.nft_sets import INET
+from swarmnet.worker.network.netlink.nft_sets import INET, NETDEV
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _PERIOD_S: Final = 5
@@ -47,6 +47,7 @@ class QuotaCounters:
         with suppress(OSError), _netfilter() as netlink:  # the kernel may lack nftables
             for each in (CONNTRACK, NAT_PORTS, FRAGMENTS):
                 counts[each.name, ""] += sum(_counts(netlink, each))
+            counts[FRAGMENTS.name, ""] += sum(tables.packet_counts(netlink, NETDEV, FRAGMENTS.rule_set))
             for family in (AF_INET, AF_INET6):  # iptables-nft
                 found = tables.packet_counts(netlink, family, "mangle", BLOCKED_LIST.encode())
                 counts[CONNTRACK.name, ""] += sum(found)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -15,7 +16,7 @@ from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
 from swarmnet.core.network.datapath.egress import EGRESS, choose_subnets
 from swarmnet.core.network.firewall import quotas
-from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
+from swarmnet.core.network.firewall.egress import egress_rules, is_input_from_sandboxes, isolation_rules
 from swarmnet.core.network.firewall.model import RuleSet
 from swarmnet.core.network.firewall.published_ports import with_reply_marks
 from swarmnet.core.text.cidr import subnet_of
@@ -65,6 +66,8 @@ class EgressGateway:
         self._vxlan_port = 0
         self._reply_marks: Mapping[str, int] = {}
         self._routing_error = ""
+        self._bridge: int | None = None
+        """The index of the bridge that the fragment quota was set up for, or 0 if there was no bridge."""
         self._tcp: Mapping[str, int] = {}
         self.firewall: firewall.Firewall | None = None
         self.isolation: firewall.Firewall | None = None
@@ -102,12 +105,36 @@ class EgressGateway:
         """Whether rules give the sandboxes' flows other conntrack timeouts than the host's."""
         return quotas.TIMEOUT_TABLE in self.quotas
 
+    def trimmed(self, rules: RuleSet) -> RuleSet:
+        """Omit the input rules that the isolation rules cover, so that tunnel packets pass one chain less."""
+        is_covered = isinstance(self.isolation, firewall.Nftables)
+        return rules.without(is_input_from_sandboxes) if is_covered else rules
+
     async def follow_host(self) -> None:
         """Follow the host's current TCP timeouts and, for published ports' replies, its source routing."""
         if self.subnets and (
             await self._route_replies(self.subnets) or self._tcp != conntrack.tcp_timeouts()
         ):
             await self._install_quotas(self.subnets)
+
+    async def follow_bridge(self) -> None:
+        """Give each new egress bridge the fragment quota, whose hook ends with its bridge."""
+        if (bridge := _bridge_index()) == self._bridge:
+            return
+        limits, name = _reassembly_limits(), quotas.FRAGMENTS.rule_set
+        # The second is for kernels without ingress hooks, and releases before 0.6.0 have left it.
+        choices = [quotas.fragment_quota(limits, on_bridge=each) for each in (True, False)]
+        self.quotas.pop(name, None)
+        if bridge:
+            try:
+                self.quotas[name] = await firewall.install(*choices)
+                choices.remove(self.quotas[name].rules)
+            except NotSupportedHere as error:
+                _warn_of("one container can fill the IP reassembly memory", error)
+        for each in choices:
+            with suppress(OSError, firewall.CommandFailed):
+                await firewall.Nftables(each).remove()
+        self._bridge = bridge
 
     async def _route_replies(self, subnets: Sequence[str]) -> bool:
         """Update the routing rules, and report whether the firewall must set other marks."""
@@ -122,6 +149,7 @@ class EgressGateway:
 
     async def remove(self) -> None:
         self._open.follow((), {})
+        await self.follow_bridge()
         if self._reply_marks:
             await self._route_replies(())
         for rules in (self.firewall, self.isolation, *self.quotas.values()):
@@ -142,7 +170,7 @@ class EgressGateway:
             is_new = changed or self.firewall is None or self.isolation is None
             if is_new or opened != self._exempted:
                 await self._isolate(subnets, port, beside)
-                rules = egress_rules(subnets, host.non_forwarding, port, opened)
+                rules = self.trimmed(egress_rules(subnets, host.non_forwarding, port, opened))
                 self.firewall = await firewall.update(self.firewall, rules, beside)
                 if is_new:
                     await self._route_replies(subnets)
@@ -178,9 +206,7 @@ class EgressGateway:
                 if current is None and rules is flows and new.name == "nftables":
                     await firewall.remove_from_iptables(rules)
             except (OSError, NotSupportedHere, firewall.CommandFailed) as error:
-                # The hint is for a host without any firewall, but this one's works.
-                why = error.message if isinstance(error, NotSupportedHere) else error
-                log.warning(risk, reason=f"traffic flows without these optional rules: {why}")
+                _warn_of(risk, error)
 
     def _quota_rules(self, flows: RuleSet, size: int) -> Iterator[tuple[RuleSet, str]]:
         """Yield each rule set with the risk of lacking it. The caller installs one before taking the next."""
@@ -188,7 +214,18 @@ class EgressGateway:
         yield quotas.nat_port_quota(), "one container can use up the NAT ports for a destination"
         timeouts = quotas.host_timeouts(size, self._tcp, can_count=quotas.NAT_PORTS.rule_set in self.quotas)
         yield timeouts, "idle UDP flows of containers expire after the default timeout"
-        yield quotas.fragment_quota(_reassembly_limits()), "one container can fill the IP reassembly memory"
+
+
+def _warn_of(risk: str, error: Exception) -> None:
+    # The hint is for a host without any firewall, but this one's works.
+    why = error.message if isinstance(error, NotSupportedHere) else error
+    log.warning(risk, reason=f"traffic flows without these optional rules: {why}")
+
+
+def _bridge_index() -> int:
+    with suppress(OSError):
+        return socket.if_nametoindex(EGRESS)
+    return 0
 
 
 def _reassembly_limits() -> dict[int, quotas.Reassembly]:

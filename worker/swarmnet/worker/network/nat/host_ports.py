@@ -242,7 +242,7 @@ class HostPorts:
         rules = port_rules(forwards, gateway.subnets, self._known, relayed, address, steered=steered)
         if not forwards:
             _set_route_localnet(False)
-        self.firewall = await update(self.firewall, rules, gateway.firewall)
+        self.firewall = await update(self.firewall, gateway.trimmed(rules), gateway.firewall)
         if not forwards:
             await self.firewall.remove()
             self.firewall = None

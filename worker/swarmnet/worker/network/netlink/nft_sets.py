@@ -20,7 +20,7 @@ from swarmnet.worker.network.netlink.netlink import (
     walk,
 )
 
-INET, BRIDGE = 1, 7
+INET, NETDEV, BRIDGE = 1, 5, 7
 """The families of tables."""
 _SUBSYSTEM: Final = 10
 _ADD, _GET, _DELETE = (_SUBSYSTEM << 8 | each for each in (12, 13, 14))
