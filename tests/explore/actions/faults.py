@@ -28,6 +28,8 @@ _FLUSHES: Final = {
     "iptables": "for table in filter nat mangle raw; do iptables-legacy -w -F -t $table; done",
     "ipsec-states": "ip xfrm state flush",
     "ipsec-policies": "ip xfrm policy flush",
+    # A new firewall, which drops decrypted packets unless the worker admits them.
+    "admission": "iptables -w -A INPUT -m policy --dir in --pol ipsec -j DROP",
 }
 
 
@@ -217,6 +219,7 @@ class Flush(_Fault):
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         kinds = ["iptables" if model.setup.emulated else "nftables"]
         kinds += ["ipsec-states", "ipsec-policies"] if model.setup.esp else []
+        kinds += ["admission"] * (model.setup.esp and not (model.setup.emulated or model.setup.soak))
         yield f"{self.verb} {_draw_worker(dice, model)} {dice.pick(kinds)}"
 
     def expect(self, model: Model, host: str, _what: str) -> None:
