@@ -270,3 +270,14 @@ def test_arbitrary_probes_keep_sizes_within_bounds(seed):
         )
         assert all(encode(each) and each.size <= 9001 for each in path.tick(9001, alive=True))
         assert 576 <= (path.mtu(9001) or 9001) <= 9001
+
+
+def test_a_dead_path_revives_as_soon_as_a_rebooted_peer_hears_it(seed):
+    pair = Pair(seed, encrypted=False, may_fall_back=False)
+    pair.a.drops = pair.b.drops = {ESP}
+    pair.run(30 + seed / 2)
+    assert pair.a.path.delivery is Delivery.DEAD
+    pair.a.drops = pair.b.drops = set()
+    pair.b.path = Path(**pair.b.options, seed=1)
+    pair.run(3)
+    assert pair.a.path.delivery is Delivery.WORKING

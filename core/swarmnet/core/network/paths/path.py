@@ -159,7 +159,7 @@ class Path:
             self._udp_heard_at, self._udp_only = now, min(self._udp_only + 1, _MAX_COUNT)
             is_news = self._udp_only == _UDP_ONLY_PROBES
         else:
-            is_news = now - self._heard_at >= self._late
+            is_news = not self._has_heard or now - self._heard_at >= self._late
             self._heard_at, self._udp_only, self._has_heard = now, 0, True
         if probe.urgent or is_news:
             self._send_at = now
