@@ -37,7 +37,8 @@ def _run(home: Path, code: str, arguments: str = "") -> str:
 
 def test_uvloop_is_required_only_where_it_exists() -> None:
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())
-    for listed in (project["project"]["dependencies"], project["build-system"]["requires"]):
+    hook = project["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]
+    for listed in (project["project"]["dependencies"], hook["dependencies"]):
         (marker,) = (each.marker for each in map(Requirement, listed) if each.name == "uvloop")
         assert [marker.evaluate({"sys_platform": each}) for each in ("linux", "win32")] == [True, False]
 
