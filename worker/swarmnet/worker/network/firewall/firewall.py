@@ -118,6 +118,8 @@ class Iptables(Firewall):
     """
 
     async def install(self) -> None:
+        if self._is_on_demand:  # only writing the rules shows that this back end can take them later
+            await Iptables(replace(self.rules, on_demand=False), self.name).repair()
         await self.repair()
 
     async def repair(self) -> bool:
