@@ -52,6 +52,9 @@ class SimGateway(EgressGateway):
     async def exempt(self, assigned: object, beside: Firewall | None) -> None:
         """Do nothing: there are no containers."""
 
+    async def follow_bridge(self) -> None:
+        """Do nothing: there is no bridge."""
+
 
 class NoOffload(Offload):
     def update(self, version: int) -> None:
