@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
 import struct
 import subprocess
@@ -107,13 +108,45 @@ def test_incomplete_fragments_do_not_exhaust_reassembly_memory(egress: EgressPat
     assert not egress.reassembles(0.2), "the control"
 
 
-def test_a_rebuilt_bridge_has_the_quota(egress: EgressPath) -> None:
-    host = egress.host
+def refuse_in_nft(folder, monkeypatch, text):
+    """Put an nft on the PATH that refuses the scripts with `text`. Return its path."""
+    (folder := folder / "bin").mkdir()
+    (nft := folder / "nft").write_text(
+        f'#!/bin/sh\ns=$(cat)\ncase $s in *"{text}"*) exit 1;; esac\necho "$s" | {shutil.which("nft")} "$@"\n'
+    )
+    nft.chmod(0o755)
+    monkeypatch.setenv("PATH", str(folder), prepend=":")
+    return nft
+
+
+def rebuild_bridge(host):
     host.here(lambda: subprocess.run(["ip", "link", "delete", "sn-egress"], check=True))
     assert "NOT" not in str(host.run(host.datapath.reconcile()).repairs)
+
+
+def assert_limited(egress):
     egress.flood_by_raw_socket(1200)
     assert egress.reassembles()
-    assert host.run(host.datapath.quota_drops())["fragments", ""] > 0
+    assert egress.host.run(egress.host.datapath.quota_drops())["fragments", ""] > 0
+
+
+def test_a_rebuilt_bridge_has_the_quota(egress: EgressPath) -> None:
+    rebuild_bridge(egress.host)
+    assert_limited(egress)
+
+
+def test_a_kernel_without_ingress_hooks_has_the_quota(egress, tmp_path, monkeypatch):
+    refuse_in_nft(tmp_path, monkeypatch, "hook ingress")
+    rebuild_bridge(egress.host)
+    assert_limited(egress)
+
+
+def test_the_periodic_check_installs_a_quota_that_failed(egress, tmp_path, monkeypatch):
+    nft = refuse_in_nft(tmp_path, monkeypatch, "@weighed")
+    rebuild_bridge(egress.host)
+    nft.unlink()
+    egress.host.run(egress.host.datapath.reconcile())
+    assert_limited(egress)
 
 
 def test_kernel_generated_fragments_are_not_limited(egress: EgressPath) -> None:

@@ -82,8 +82,9 @@ def _read_events(events: socket.socket, changed: asyncio.Event, added: asyncio.E
     except BlockingIOError:
         pass
     except OSError as error:
-        if error.errno != errno.ENOBUFS:  # after an overflow, the periodic check finds it
+        if error.errno != errno.ENOBUFS:
             raise
+        added.set()  # an addition may be lost; the periodic check finds a lost removal
 
 
 def _has_addition(data: bytes) -> bool:

@@ -111,7 +111,9 @@ class EgressGateway:
         return rules.without(is_input_from_sandboxes) if is_covered else rules
 
     async def follow_host(self) -> None:
-        """Follow the host's current TCP timeouts and, for published ports' replies, its source routing."""
+        """Follow the host's TCP timeouts, reassembly limits and, for published ports, source routing."""
+        if self._bridge and isinstance(self.isolation, firewall.Nftables):  # also retries after a failure
+            await self._limit_fragments(self._bridge)
         if self.subnets and (
             await self._route_replies(self.subnets) or self._tcp != conntrack.tcp_timeouts()
         ):
@@ -119,22 +121,29 @@ class EgressGateway:
 
     async def follow_bridge(self) -> None:
         """Give each new egress bridge the fragment quota, whose hook ends with its bridge."""
-        if (bridge := _bridge_index()) == self._bridge:
-            return
+        if (bridge := _bridge_index()) != self._bridge:
+            self.quotas.pop(quotas.FRAGMENTS.rule_set, None)
+            await self._limit_fragments(bridge)
+
+    async def _limit_fragments(self, bridge: int) -> None:
+        """Install one form of the fragment quota, or none without a bridge. A failure changes no rule."""
         limits, name = _reassembly_limits(), quotas.FRAGMENTS.rule_set
         # The second is for kernels without ingress hooks, and releases before 0.6.0 have left it.
         choices = [quotas.fragment_quota(limits, on_bridge=each) for each in (True, False)]
-        self.quotas.pop(name, None)
+        if name in self.quotas and self.quotas[name].rules in choices:
+            return
+        is_new, self._bridge = bridge != self._bridge, bridge
         if bridge:
             try:
                 self.quotas[name] = await firewall.install(*choices)
-                choices.remove(self.quotas[name].rules)
             except NotSupportedHere as error:
-                _warn_of("one container can fill the IP reassembly memory", error)
+                if is_new:
+                    _warn_of("one container can fill the IP reassembly memory", error)
+                return
+            choices.remove(self.quotas[name].rules)
         for each in choices:
             with suppress(OSError, firewall.CommandFailed):
                 await firewall.Nftables(each).remove()
-        self._bridge = bridge
 
     async def _route_replies(self, subnets: Sequence[str]) -> bool:
         """Update the routing rules, and report whether the firewall must set other marks."""
