@@ -132,18 +132,21 @@ def find_created(
 ) -> tuple[str, bool]:
     """Return the id of the object that an API call creates, and whether an earlier try already created it.
 
-    `matches` compares an existing object's immutable fields with the request. Raise InvalidArgument if the
-    request id belongs to a different call.
+    `matches` compares an existing object with the request, but only where the digest cannot identify the
+    call, because the object may have changed. Raise InvalidArgument if the id belongs to a different call.
     """
     to_id = make_attachment_id if kind in (types.Task, types.NetworkEndpoint) else make_id
     if not call.request_id:
         return to_id(random16), False
-    ids = [id_of_request(call.request_id, random16)]
+    ids = [unkeyed := id_of_request(call.request_id, random16)]
+    # Nodes share the unkeyed ids, so a node's own digest says nothing of the object there.
+    is_remembered = not call.node_id and state.request_digest(call.key) == call.digest
     if key := _id_key(transaction):
         ids.insert(0, to_id(hmac.digest(key, _ID_LABEL + call.digest + call.key.encode(), "sha256")[:16]))
     for id_ in ids:
         if (found := transaction.get(kind, id_)) is not None:
-            if not matches(found):
+            is_same_call = kind is not types.Secret and (id_ != unkeyed or is_remembered)
+            if not (is_same_call or matches(found)):
                 raise reused(call.request_id)
             return id_, True
     if state.applied(call.key) and (kind is types.Secret or not state.request_digest(call.key)):

@@ -113,6 +113,17 @@ async def test_a_request_id_repeats_only_the_same_call(swarm: Store, rpc: str) -
         assert [leader.state.table_version(kind) for kind in (types.Event, types.Cluster)] == versions
 
 
+@pytest.mark.parametrize("rpc", CREATES)
+async def test_a_create_repeated_after_a_change_returns_its_first_result(swarm: Store, rpc: str) -> None:
+    created = {"options": {"policy": "learn"}} if rpc == "CreateNetwork" else {}
+    changed = {"spec": spec(env=["A=1"])} if rpc == "CreateService" else {}
+    first = await call(swarm, rpc, **created)
+    await call(swarm, rpc.replace("Create", "Update"), "", ref="new", **changed)
+    has_keyed_id = first.id != id_of_request(ID, b"")
+    for leader in (swarm, next_leader(swarm, request_ids=not has_keyed_id)):
+        assert await call(leader, rpc, **created) == first
+
+
 @pytest.mark.parametrize("rpc", ["CreateService", "UpdateService"])
 async def test_other_registry_credentials_make_a_different_call(swarm: Store, rpc: str) -> None:
     first = await call(swarm, rpc, registry_auth=auth("1"))
