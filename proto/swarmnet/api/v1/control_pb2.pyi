@@ -2002,6 +2002,7 @@ class CreateServiceRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
+    UPCOMING_ADDRESSES_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """as in CreateNetworkRequest"""
     as_given: _builtins.bytes
@@ -2012,6 +2013,10 @@ class CreateServiceRequest(_message.Message):
     def registry_auth(self) -> _types_pb2.RegistryAuth:
         """credentials for the image's registry; never returned"""
 
+    @_builtins.property
+    def upcoming_addresses(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FixedAddress]:
+        """Fixed addresses that the caller will request next. All other free addresses are allocated first. Since 0.6.0."""
+
     def __init__(
         self,
         *,
@@ -2019,10 +2024,11 @@ class CreateServiceRequest(_message.Message):
         request_id: _builtins.str = ...,
         registry_auth: _types_pb2.RegistryAuth | None = ...,
         as_given: _builtins.bytes = ...,
+        upcoming_addresses: _abc.Iterable[_types_pb2.FixedAddress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "registry_auth", b"registry_auth", "request_id", b"request_id", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "registry_auth", b"registry_auth", "request_id", b"request_id", "spec", b"spec", "upcoming_addresses", b"upcoming_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2182,6 +2188,7 @@ class UpdateServiceRequest(_message.Message):
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     RESOLVE_IMAGE_FIELD_NUMBER: _builtins.int
     EXACT_FIELD_NUMBER: _builtins.int
+    UPCOMING_ADDRESSES_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
@@ -2199,6 +2206,10 @@ class UpdateServiceRequest(_message.Message):
     def registry_auth(self) -> _types_pb2.RegistryAuth:
         """unset = keep the stored credentials, unless the image's registry changes"""
 
+    @_builtins.property
+    def upcoming_addresses(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FixedAddress]:
+        """as in CreateServiceRequest"""
+
     def __init__(
         self,
         *,
@@ -2210,10 +2221,11 @@ class UpdateServiceRequest(_message.Message):
         as_given: _builtins.bytes = ...,
         resolve_image: _builtins.bool = ...,
         exact: _builtins.bool = ...,
+        upcoming_addresses: _abc.Iterable[_types_pb2.FixedAddress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "exact", b"exact", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "resolve_image", b"resolve_image", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "exact", b"exact", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "resolve_image", b"resolve_image", "spec", b"spec", "upcoming_addresses", b"upcoming_addresses", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2559,6 +2559,38 @@ class DnsConfig(_message.Message):
 Global___DnsConfig: _TypeAlias = DnsConfig  # noqa: Y015
 
 @_typing.final
+class FixedAddress(_message.Message):
+    """the address of a service's single task on one network. Since 0.6.0"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    OPTIONAL_FIELD_NUMBER: _builtins.int
+    network: _builtins.str
+    """as in ServiceSpec.networks; empty in a request = the one that contains it"""
+    address: _builtins.str
+    """without a prefix length; on a dual-stack network, stored as the IPv4 one"""
+    optional: _builtins.bool
+    """In a request: if the service or network cannot have it, omit it with a warning. A taken address still fails, unless
+    it is no service's fixed address, and this service is already on the network without one.
+    """
+    def __init__(
+        self,
+        *,
+        network: _builtins.str = ...,
+        address: _builtins.str = ...,
+        optional: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "network", b"network", "optional", b"optional"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FixedAddress: _TypeAlias = FixedAddress  # noqa: Y015
+
+@_typing.final
 class ServiceSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2637,6 +2669,7 @@ class ServiceSpec(_message.Message):
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
     IMAGE_PLATFORMS_FIELD_NUMBER: _builtins.int
     STATEFUL_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     image: _builtins.str
     """"host" = run the host's own programs"""
@@ -2789,6 +2822,12 @@ class ServiceSpec(_message.Message):
     def image_platforms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Set by the managers: the platforms of that digest, which apply if `platforms` is empty. Since 0.4.0."""
 
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___FixedAddress]:
+        """Reserved for the service, also without replicas. Needs replicated mode, at most one replica, and stop-first.
+        A taken address fails with ALREADY_EXISTS. Since 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -2847,10 +2886,11 @@ class ServiceSpec(_message.Message):
         image_digest: _builtins.str = ...,
         image_platforms: _abc.Iterable[_builtins.str] | None = ...,
         stateful: _builtins.bool = ...,
+        addresses: _abc.Iterable[Global___FixedAddress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "endpoint", b"endpoint", "health", b"health", "limits", b"limits", "log_driver", b"log_driver", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "no_init", b"no_init", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stateful", b"stateful", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "no_init", b"no_init", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stateful", b"stateful", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3036,6 +3076,7 @@ class Service(_message.Message):
     VIRTUAL_ADDRESSES_FIELD_NUMBER: _builtins.int
     RUN_AT_FIELD_NUMBER: _builtins.int
     SENT_SPEC_FIELD_NUMBER: _builtins.int
+    UPCOMING_ADDRESSES_FIELD_NUMBER: _builtins.int
     spec_version: _builtins.int
     """incremented with each new task spec, including rollbacks"""
     @_builtins.property
@@ -3063,6 +3104,10 @@ class Service(_message.Message):
         the managers created the service, or if the spec was stored while the swarm had a 0.1.0 manager.
         """
 
+    @_builtins.property
+    def upcoming_addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___FixedAddress]:
+        """from the last request that had a free one. Since 0.6.0"""
+
     def __init__(
         self,
         *,
@@ -3074,10 +3119,11 @@ class Service(_message.Message):
         virtual_addresses: _abc.Iterable[Global___VirtualAddress] | None = ...,
         run_at: _timestamp_pb2.Timestamp | None = ...,
         sent_spec: Global___ServiceSpec | None = ...,
+        upcoming_addresses: _abc.Iterable[Global___FixedAddress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "virtual_addresses", b"virtual_addresses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "spec_version", b"spec_version", "upcoming_addresses", b"upcoming_addresses", "update_status", b"update_status", "virtual_addresses", b"virtual_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
