@@ -868,7 +868,7 @@ class Answer(_message.Message):
     error: _builtins.str
     """why the question could not be answered"""
     cause: _builtins.str
-    """with `error`: UNKNOWN_QUESTION, OLDER_MANAGER or empty. Since 0.6.0"""
+    """with `error`: UNKNOWN_QUESTION, OLDER_MANAGER, SESSION_LIMIT or empty. Since 0.6.0"""
     @_builtins.property
     def encryption(self) -> _encryption_pb2.NodeEncryption: ...
     @_builtins.property

@@ -35,6 +35,8 @@ class ExecSpec(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     WORKDIR_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    CHECK_ONLY_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     """a running task, as in ExecTaskRequest; always the task ID when sent to a worker"""
     stdin: _builtins.bool
@@ -47,6 +49,12 @@ class ExecSpec(_message.Message):
     """empty = the task's working directory"""
     detach: _builtins.bool
     """end the session with exit_code 0 once the command has started; excludes stdin and tty"""
+    port: _builtins.int
+    """Connect to this TCP port in the task instead of running a command, and exchange Segments. `ref` may also
+    be a service. Excludes a command's options. Needs cluster version 0.6.
+    """
+    check_only: _builtins.bool
+    """with `port`: find a task, then end without connecting"""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -69,14 +77,50 @@ class ExecSpec(_message.Message):
         user: _builtins.str = ...,
         workdir: _builtins.str = ...,
         detach: _builtins.bool = ...,
+        port: _builtins.int = ...,
+        check_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["size", b"size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "detach", b"detach", "env", b"env", "ref", b"ref", "size", b"size", "stdin", b"stdin", "tty", b"tty", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_only", b"check_only", "command", b"command", "detach", b"detach", "env", b"env", "port", b"port", "ref", b"ref", "size", b"size", "stdin", b"stdin", "tty", b"tty", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExecSpec: _TypeAlias = ExecSpec  # noqa: Y015
+
+@_typing.final
+class Segment(_message.Message):
+    """A message of a forwarded connection. The worker, once connected, and then the client grant 1 MiB of credit.
+    Each grants again what it has delivered, at the latest after 256 KiB or `end`. When both directions have
+    ended and all credit is back, the worker sends exit_code 0. Any other end of the session is a reset.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    CREDIT_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    end: _builtins.bool
+    """a half-close: no more data follows"""
+    credit: _builtins.int
+    """the receiver may send this many more bytes"""
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+        end: _builtins.bool = ...,
+        credit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "data", b"data", "end", b"end", "message", b"message"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "data", b"data", "end", b"end", "message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["data", "end", "credit"]  # noqa: Y015
+    _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
+
+Global___Segment: _TypeAlias = Segment  # noqa: Y015
 
 @_typing.final
 class TerminalSize(_message.Message):
@@ -109,6 +153,7 @@ class ExecInput(_message.Message):
     END_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
+    SEGMENT_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """input for stdin"""
     end: _builtins.bool
@@ -123,6 +168,10 @@ class ExecInput(_message.Message):
     def size(self) -> Global___TerminalSize:
         """resizes the terminal"""
 
+    @_builtins.property
+    def segment(self) -> Global___Segment:
+        """the only input of a session with a port"""
+
     def __init__(
         self,
         *,
@@ -131,12 +180,13 @@ class ExecInput(_message.Message):
         end: _builtins.bool = ...,
         size: Global___TerminalSize | None = ...,
         signal: _builtins.int = ...,
+        segment: Global___Segment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "end", b"end", "message", b"message", "signal", b"signal", "size", b"size", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "end", b"end", "message", b"message", "segment", b"segment", "signal", b"signal", "size", b"size", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "end", b"end", "message", b"message", "signal", b"signal", "size", b"size", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "end", b"end", "message", b"message", "segment", b"segment", "signal", b"signal", "size", b"size", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "data", "end", "size", "signal"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "data", "end", "size", "signal", "segment"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -151,6 +201,7 @@ class ExecOutput(_message.Message):
     ERR_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    SEGMENT_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     """a worker's first message to a manager: the ID from ExecQuestion"""
     out: _builtins.bytes
@@ -159,6 +210,10 @@ class ExecOutput(_message.Message):
     """the last message"""
     error: _builtins.str
     """the last message if the exit status is unknown, with the cause"""
+    @_builtins.property
+    def segment(self) -> Global___Segment:
+        """replaces `out` and `err` in a session with a port"""
+
     def __init__(
         self,
         *,
@@ -167,12 +222,13 @@ class ExecOutput(_message.Message):
         err: _builtins.bytes = ...,
         exit_code: _builtins.int = ...,
         error: _builtins.str = ...,
+        segment: Global___Segment | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["err", b"err", "error", b"error", "exit_code", b"exit_code", "message", b"message", "out", b"out", "session_id", b"session_id"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["err", b"err", "error", b"error", "exit_code", b"exit_code", "message", b"message", "out", b"out", "segment", b"segment", "session_id", b"session_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["err", b"err", "error", b"error", "exit_code", b"exit_code", "message", b"message", "out", b"out", "session_id", b"session_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["err", b"err", "error", b"error", "exit_code", b"exit_code", "message", b"message", "out", b"out", "segment", b"segment", "session_id", b"session_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["session_id", "out", "err", "exit_code", "error"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["session_id", "out", "err", "exit_code", "error", "segment"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
