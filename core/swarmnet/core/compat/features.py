@@ -63,6 +63,7 @@ class Feature(Enum):
     LAST_NETWORKS = V0_6, Needs.ALL_NODES, "the managers store which networks a down worker may have"
     HOST_RESTARTS = V0_6, Needs.MANAGERS, "a host's restart is not its tasks' failure"
     EVICTIONS = V0_6, Needs.MANAGERS, "tasks leave a node in their service's update order"
+    PORT_FORWARD = V0_6, Needs.ALL_NODES, "port forwarding"
     INSTANT_ROTATIONS = V0_6, Needs.ALL_NODES, "events give the reason for an unused network's rotation"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:

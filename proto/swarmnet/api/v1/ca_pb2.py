@@ -26,7 +26,7 @@ from swarmnet.api.v1 import options_pb2 as swarmnet_dot_api_dot_v1_dot_options__
 from swarmnet.api.v1 import types_pb2 as swarmnet_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18swarmnet/api/v1/ca.proto\x12\x0fswarmnet.api.v1\x1a\x1dswarmnet/api/v1/options.proto\x1a\x1bswarmnet/api/v1/types.proto\"\x1b\n\x19GetRootCertificateRequest\":\n\x1aGetRootCertificateResponse\x12\x1c\n\x14root_certificate_pem\x18\x01 \x01(\t\"\xf2\x01\n\x17IssueCertificateRequest\x12\x12\n\x05token\x18\x01 \x01(\tB\x03\x80\x01\x01\x12\x0f\n\x07\x63sr_pem\x18\x02 \x01(\t\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.swarmnet.api.v1.Role\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x19\n\x11\x62ootstrap_address\x18\x06 \x01(\t\x12\x36\n\x0ekey_derivation\x18P \x01(\x0e\x32\x1e.swarmnet.api.v1.KeyDerivation\x12\x17\n\x0f\x63luster_version\x18\x64 \x01(\r\"\xb6\x01\n\x18IssueCertificateResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.swarmnet.api.v1.Role\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x03 \x01(\t\x12\x1c\n\x14root_certificate_pem\x18\x04 \x01(\t\x12\x19\n\x11manager_addresses\x18\x05 \x03(\t\x12\x12\n\ncluster_id\x18\x06 \x01(\t\"E\n\x19ReissueCertificateRequest\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\x12\x0f\n\x07\x63sr_pem\x18\x02 \x01(\t\"\xab\x01\n\x17RenewCertificateRequest\x12\x0f\n\x07\x63sr_pem\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.swarmnet.api.v1.Role\x12\x19\n\x11\x62ootstrap_address\x18\x03 \x01(\t\x12\r\n\x05proof\x18n \x01(\x0c\x12\x0f\n\x07\x61nother\x18\n \x01(\x08\x12\x0c\n\x04name\x18\x0b \x01(\t\x12\x11\n\tread_only\x18\x0c \x01(\x08\"\x89\x01\n\x18ReportCertificateRequest\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\x12\x1c\n\x14root_certificate_pem\x18\x02 \x01(\t\x12\x36\n\x0ekey_derivation\x18P \x01(\x0e\x32\x1e.swarmnet.api.v1.KeyDerivation\"R\n\x19ReportCertificateResponse\x12\x1c\n\x14root_certificate_pem\x18\x01 \x01(\t\x12\x17\n\x0f\x62ootstrap_ports\x18\x02 \x03(\r\"\x10\n\x0eGetRoleRequest\"Q\n\x0fGetRoleResponse\x12#\n\x04role\x18\x01 \x01(\x0e\x32\x15.swarmnet.api.v1.Role\x12\x19\n\x11manager_addresses\x18\x02 \x03(\t2\xe8\x02\n\tBootstrap\x12u\n\x12GetRootCertificate\x12*.swarmnet.api.v1.GetRootCertificateRequest\x1a+.swarmnet.api.v1.GetRootCertificateResponse\"\x06\xca\xc9\x19\x02 \x01\x12o\n\x10IssueCertificate\x12(.swarmnet.api.v1.IssueCertificateRequest\x1a).swarmnet.api.v1.IssueCertificateResponse\"\x06\xca\xc9\x19\x02 \x01\x12s\n\x12ReissueCertificate\x12*.swarmnet.api.v1.ReissueCertificateRequest\x1a).swarmnet.api.v1.IssueCertificateResponse\"\x06\xca\xc9\x19\x02 \x01\x32\xd0\x03\n\x14\x43\x65rtificateAuthority\x12q\n\x10RenewCertificate\x12(.swarmnet.api.v1.RenewCertificateRequest\x1a).swarmnet.api.v1.IssueCertificateResponse\"\x08\xca\xc9\x19\x04\x08\x01\x10\x01\x12t\n\x11ReportCertificate\x12).swarmnet.api.v1.ReportCertificateRequest\x1a*.swarmnet.api.v1.ReportCertificateResponse\"\x08\xca\xc9\x19\x04\x08\x01\x10\x01\x12V\n\x07GetRole\x12\x1f.swarmnet.api.v1.GetRoleRequest\x1a .swarmnet.api.v1.GetRoleResponse\"\x08\xca\xc9\x19\x04\x08\x01\x10\x01\x12w\n\x16IssueClientCertificate\x12(.swarmnet.api.v1.RenewCertificateRequest\x1a).swarmnet.api.v1.IssueCertificateResponse\"\x08\xca\xc9\x19\x04\x18\x01(\x01\x42\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18swarmnet/api/v1/ca.proto\x12\x0fswarmnet.api.v1\x1a\x1dswarmnet/api/v1/options.proto\x1a\x1bswarmnet/api/v1/types.proto\"\x1b\n\x19GetRootCertificateRequest\":\n\x1aGetRootCertificateResponse\x12\x1c\n\x14root_certificate_pem\x18\x01 \x01(\t\"\xf2\x01\n\x17IssueCertificateRequest\x12\x12\n\x05token\x18\x01 \x01(\tB\x03\x80\x01\x01\x12\x0f\n\x07\x63sr_pem\x18\x02 \x01(\t\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12#\n\x04role\x18\x04 \x01(\x0e\x32\x15.swarmnet.api.v1.Role\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x19\n\x11\x62ootstrap_address\x18\x06 \x01(\t\x12\x36\n\x0ekey_derivation\x18P \x01(\x0e\x32\x1e.swarmnet.api.v1.KeyDerivation\x12\x17\n\x0f\x63luster_version\x18\x64 \x01(\r\"\xce\x01\n\x18IssueCertificateResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.swarmnet.api.v1.Role\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x03 \x01(\t\x12\x1c\n\x14root_certificate_pem\x18\x04 \x01(\t\x12\x19\n\x11manager_addresses\x18\x05 \x03(\t\x12\x12\n\ncluster_id\x18\x06 \x01(\t\x12\x16\n\rupdate_images\x18\xa0\x01 \x01(\t\"E\n\x19ReissueCertificateRequest\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\x12\x0f\n\x07\x63sr_pem\x18\x02 \x01(\t\"\xc3\x01\n\x17RenewCertificateRequest\x12\x0f\n\x07\x63sr_pem\x18\x01 \x01(\t\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.swarmnet.api.v1.Role\x12\x19\n\x11\x62ootstrap_address\x18\x03 \x01(\t\x12\r\n\x05proof\x18n \x01(\x0c\x12\x0f\n\x07\x61nother\x18\n \x01(\x08\x12\x0c\n\x04name\x18\x0b \x01(\t\x12\x11\n\tread_only\x18\x0c \x01(\x08\x12\x16\n\rupdate_images\x18\xa0\x01 \x01(\t\"\x89\x01\n\x18ReportCertificateRequest\x12\x17\n\x0f\x63\x65rtificate_pem\x18\x01 \x01(\t\x12\x1c\n\x14root_certificate_pem\x18\x02 \x01(\t\x12\x36\n\x0ekey_derivation\x18P \x01(\x0e\x32\x1e.swarmnet.api.v1.KeyDerivation\"R\n\x19ReportCertificateResponse\x12\x1c\n\x14root_certificate_pem\x18\x01 \x01(\t\x12\x17\n\x0f\x62ootstrap_ports\x18\x02 \x03(\r\"\x10\n\x0eGetRoleRequest\"Q\n\x0fGetRoleResponse\x12#\n\x04role\x18\x01 \x01(\x0e\x32\x15.swarmnet.api.v1.Role\x12\x19\n\x11manager_addresses\x18\x02 \x03(\t2\xe8\x02\n\tBootstrap\x12u\n\x12GetRootCertificate\x12*.swarmnet.api.v1.GetRootCertificateRequest\x1a+.swarmnet.api.v1.GetRootCertificateResponse\"\x06\xca\xc9\x19\x02 \x01\x12o\n\x10IssueCertificate\x12(.swarmnet.api.v1.IssueCertificateRequest\x1a).swarmnet.api.v1.IssueCertificateResponse\"\x06\xca\xc9\x19\x02 \x01\x12s\n\x12ReissueCertificate\x12*.swarmnet.api.v1.ReissueCertificateRequest\x1a).swarmnet.api.v1.IssueCertificateResponse\"\x06\xca\xc9\x19\x02 \x01\x32\xd0\x03\n\x14\x43\x65rtificateAuthority\x12q\n\x10RenewCertificate\x12(.swarmnet.api.v1.RenewCertificateRequest\x1a).swarmnet.api.v1.IssueCertificateResponse\"\x08\xca\xc9\x19\x04\x08\x01\x10\x01\x12t\n\x11ReportCertificate\x12).swarmnet.api.v1.ReportCertificateRequest\x1a*.swarmnet.api.v1.ReportCertificateResponse\"\x08\xca\xc9\x19\x04\x08\x01\x10\x01\x12V\n\x07GetRole\x12\x1f.swarmnet.api.v1.GetRoleRequest\x1a .swarmnet.api.v1.GetRoleResponse\"\x08\xca\xc9\x19\x04\x08\x01\x10\x01\x12w\n\x16IssueClientCertificate\x12(.swarmnet.api.v1.RenewCertificateRequest\x1a).swarmnet.api.v1.IssueCertificateResponse\"\x08\xca\xc9\x19\x04\x18\x01(\x01\x42\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -57,21 +57,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ISSUECERTIFICATEREQUEST']._serialized_start=195
   _globals['_ISSUECERTIFICATEREQUEST']._serialized_end=437
   _globals['_ISSUECERTIFICATERESPONSE']._serialized_start=440
-  _globals['_ISSUECERTIFICATERESPONSE']._serialized_end=622
-  _globals['_REISSUECERTIFICATEREQUEST']._serialized_start=624
-  _globals['_REISSUECERTIFICATEREQUEST']._serialized_end=693
-  _globals['_RENEWCERTIFICATEREQUEST']._serialized_start=696
-  _globals['_RENEWCERTIFICATEREQUEST']._serialized_end=867
-  _globals['_REPORTCERTIFICATEREQUEST']._serialized_start=870
-  _globals['_REPORTCERTIFICATEREQUEST']._serialized_end=1007
-  _globals['_REPORTCERTIFICATERESPONSE']._serialized_start=1009
-  _globals['_REPORTCERTIFICATERESPONSE']._serialized_end=1091
-  _globals['_GETROLEREQUEST']._serialized_start=1093
-  _globals['_GETROLEREQUEST']._serialized_end=1109
-  _globals['_GETROLERESPONSE']._serialized_start=1111
-  _globals['_GETROLERESPONSE']._serialized_end=1192
-  _globals['_BOOTSTRAP']._serialized_start=1195
-  _globals['_BOOTSTRAP']._serialized_end=1555
-  _globals['_CERTIFICATEAUTHORITY']._serialized_start=1558
-  _globals['_CERTIFICATEAUTHORITY']._serialized_end=2022
+  _globals['_ISSUECERTIFICATERESPONSE']._serialized_end=646
+  _globals['_REISSUECERTIFICATEREQUEST']._serialized_start=648
+  _globals['_REISSUECERTIFICATEREQUEST']._serialized_end=717
+  _globals['_RENEWCERTIFICATEREQUEST']._serialized_start=720
+  _globals['_RENEWCERTIFICATEREQUEST']._serialized_end=915
+  _globals['_REPORTCERTIFICATEREQUEST']._serialized_start=918
+  _globals['_REPORTCERTIFICATEREQUEST']._serialized_end=1055
+  _globals['_REPORTCERTIFICATERESPONSE']._serialized_start=1057
+  _globals['_REPORTCERTIFICATERESPONSE']._serialized_end=1139
+  _globals['_GETROLEREQUEST']._serialized_start=1141
+  _globals['_GETROLEREQUEST']._serialized_end=1157
+  _globals['_GETROLERESPONSE']._serialized_start=1159
+  _globals['_GETROLERESPONSE']._serialized_end=1240
+  _globals['_BOOTSTRAP']._serialized_start=1243
+  _globals['_BOOTSTRAP']._serialized_end=1603
+  _globals['_CERTIFICATEAUTHORITY']._serialized_start=1606
+  _globals['_CERTIFICATEAUTHORITY']._serialized_end=2070
 # @@protoc_insertion_point(module_scope)

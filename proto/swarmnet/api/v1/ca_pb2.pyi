@@ -109,6 +109,7 @@ class IssueCertificateResponse(_message.Message):
     ROOT_CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
     MANAGER_ADDRESSES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    UPDATE_IMAGES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _types_pb2.Role.ValueType
     certificate_pem: _builtins.str
@@ -116,6 +117,8 @@ class IssueCertificateResponse(_message.Message):
     root_certificate_pem: _builtins.str
     """the roots to trust, the issuing one first"""
     cluster_id: _builtins.str
+    update_images: _builtins.str
+    """what a new client was granted, as in Client"""
     @_builtins.property
     def manager_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """host:port of the managers' API"""
@@ -129,10 +132,11 @@ class IssueCertificateResponse(_message.Message):
         root_certificate_pem: _builtins.str = ...,
         manager_addresses: _abc.Iterable[_builtins.str] | None = ...,
         cluster_id: _builtins.str = ...,
+        update_images: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "cluster_id", b"cluster_id", "manager_addresses", b"manager_addresses", "node_id", b"node_id", "role", b"role", "root_certificate_pem", b"root_certificate_pem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem", "cluster_id", b"cluster_id", "manager_addresses", b"manager_addresses", "node_id", b"node_id", "role", b"role", "root_certificate_pem", b"root_certificate_pem", "update_images", b"update_images"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -172,6 +176,7 @@ class RenewCertificateRequest(_message.Message):
     ANOTHER_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
+    UPDATE_IMAGES_FIELD_NUMBER: _builtins.int
     csr_pem: _builtins.str
     role: _types_pb2.Role.ValueType
     """defaults to the caller's role"""
@@ -189,6 +194,8 @@ class RenewCertificateRequest(_message.Message):
     """the new client's name; generated if empty"""
     read_only: _builtins.bool
     """give the new client the role swarmnet-reader"""
+    update_images: _builtins.str
+    """As in Client. It needs `read_only`, because a leader before 0.6.0 ignores this field."""
     def __init__(
         self,
         *,
@@ -199,10 +206,11 @@ class RenewCertificateRequest(_message.Message):
         another: _builtins.bool = ...,
         name: _builtins.str = ...,
         read_only: _builtins.bool = ...,
+        update_images: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["another", b"another", "bootstrap_address", b"bootstrap_address", "csr_pem", b"csr_pem", "name", b"name", "proof", b"proof", "read_only", b"read_only", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["another", b"another", "bootstrap_address", b"bootstrap_address", "csr_pem", b"csr_pem", "name", b"name", "proof", b"proof", "read_only", b"read_only", "role", b"role", "update_images", b"update_images"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

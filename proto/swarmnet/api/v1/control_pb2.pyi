@@ -2232,6 +2232,41 @@ class UpdateServiceRequest(_message.Message):
 Global___UpdateServiceRequest: _TypeAlias = UpdateServiceRequest  # noqa: Y015
 
 @_typing.final
+class UpdateServiceImageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REF_FIELD_NUMBER: _builtins.int
+    IMAGE_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
+    ref: _builtins.str
+    image: _builtins.str
+    """REPOSITORY[:TAG][@DIGEST]"""
+    version: _builtins.int
+    """the expected Meta.version; 0 = any"""
+    request_id: _builtins.str
+    """as in CreateNetworkRequest, but each client has its own ids"""
+    exact: _builtins.bool
+    """as in GetRequest"""
+    def __init__(
+        self,
+        *,
+        ref: _builtins.str = ...,
+        image: _builtins.str = ...,
+        version: _builtins.int = ...,
+        request_id: _builtins.str = ...,
+        exact: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "image", b"image", "ref", b"ref", "request_id", b"request_id", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateServiceImageRequest: _TypeAlias = UpdateServiceImageRequest  # noqa: Y015
+
+@_typing.final
 class UpdateServiceResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

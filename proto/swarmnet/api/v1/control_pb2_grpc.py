@@ -264,6 +264,11 @@ class ControlStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.FromString,
                 _registered_method=True)
+        self.UpdateServiceImage = channel.unary_unary(
+                '/swarmnet.api.v1.Control/UpdateServiceImage',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceImageRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.FromString,
+                _registered_method=True)
         self.CheckChanges = channel.unary_unary(
                 '/swarmnet.api.v1.Control/CheckChanges',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckChangesRequest.SerializeToString,
@@ -791,6 +796,17 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UpdateServiceImage(self, request, context):
+        """Gives a service another tag or digest of its repository, or looks up its tag again, and resumes a paused
+        update. A read-only client may call it for the stack in its `update_images`. Since 0.6.0.
+
+        Fails with PERMISSION_DENIED for another stack or repository. Fails with FAILED_PRECONDITION if the registry
+        does not confirm the image, or if a rollback of this update would change more than the image.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CheckChanges(self, request, context):
         """Checks a sequence of changes without making them. Each change sees the effect of the earlier ones. Fails
         with the error that the first invalid change would get from its own RPC.
@@ -1269,6 +1285,11 @@ def add_ControlServicer_to_server(servicer, server):
             'UpdateService': grpc.unary_unary_rpc_method_handler(
                     servicer.UpdateService,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.SerializeToString,
+            ),
+            'UpdateServiceImage': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateServiceImage,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceImageRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.SerializeToString,
             ),
             'CheckChanges': grpc.unary_unary_rpc_method_handler(
@@ -2582,6 +2603,33 @@ class Control:
             target,
             '/swarmnet.api.v1.Control/UpdateService',
             swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateServiceImage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/UpdateServiceImage',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceImageRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_control__pb2.UpdateServiceResponse.FromString,
             options,
             channel_credentials,

@@ -211,6 +211,13 @@ class ControlStub:
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
     mode differs.
     """
+    UpdateServiceImage: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceImageRequest, _control_pb2.UpdateServiceResponse]
+    """Gives a service another tag or digest of its repository, or looks up its tag again, and resumes a paused
+    update. A read-only client may call it for the stack in its `update_images`. Since 0.6.0.
+
+    Fails with PERMISSION_DENIED for another stack or repository. Fails with FAILED_PRECONDITION if the registry
+    does not confirm the image, or if a rollback of this update would change more than the image.
+    """
     CheckChanges: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckChangesRequest, _control_pb2.CheckChangesResponse]
     """Checks a sequence of changes without making them. Each change sees the effect of the earlier ones. Fails
     with the error that the first invalid change would get from its own RPC.
@@ -517,6 +524,13 @@ class ControlAsyncStub(ControlStub):
 
     Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
     mode differs.
+    """
+    UpdateServiceImage: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceImageRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
+    """Gives a service another tag or digest of its repository, or looks up its tag again, and resumes a paused
+    update. A read-only client may call it for the stack in its `update_images`. Since 0.6.0.
+
+    Fails with PERMISSION_DENIED for another stack or repository. Fails with FAILED_PRECONDITION if the registry
+    does not confirm the image, or if a rollback of this update would change more than the image.
     """
     CheckChanges: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckChangesRequest, _control_pb2.CheckChangesResponse]  # type: ignore[assignment]
     """Checks a sequence of changes without making them. Each change sees the effect of the earlier ones. Fails
@@ -1073,6 +1087,19 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
 
         Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
         mode differs.
+        """
+
+    @_abc_1.abstractmethod
+    def UpdateServiceImage(
+        self,
+        request: _control_pb2.UpdateServiceImageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.UpdateServiceResponse, _abc.Awaitable[_control_pb2.UpdateServiceResponse]]:
+        """Gives a service another tag or digest of its repository, or looks up its tag again, and resumes a paused
+        update. A read-only client may call it for the stack in its `update_images`. Since 0.6.0.
+
+        Fails with PERMISSION_DENIED for another stack or repository. Fails with FAILED_PRECONDITION if the registry
+        does not confirm the image, or if a rollback of this update would change more than the image.
         """
 
     @_abc_1.abstractmethod

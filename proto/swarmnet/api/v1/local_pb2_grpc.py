@@ -91,6 +91,11 @@ class LocalStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.AttachRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_local__pb2.AttachEvent.FromString,
                 _registered_method=True)
+        self.Signal = channel.unary_unary(
+                '/swarmnet.api.v1.Local/Signal',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.SignalRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_local__pb2.SignalResponse.FromString,
+                _registered_method=True)
         self.Monitor = channel.unary_stream(
                 '/swarmnet.api.v1.Local/Monitor',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.MonitorRequest.SerializeToString,
@@ -190,6 +195,14 @@ class LocalServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Signal(self, request, context):
+        """Workers only. Sends a signal to the command of an open Attach stream, unless it has ended. NOT_FOUND for an
+        unknown run_id; FAILED_PRECONDITION if the command has not started. Since 0.6.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Monitor(self, request, context):
         """Streams the daemon's recent log lines and, with `follow`, new ones.
         """
@@ -254,6 +267,11 @@ def add_LocalServicer_to_server(servicer, server):
                     servicer.AttachWith,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_local__pb2.AttachRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.AttachEvent.SerializeToString,
+            ),
+            'Signal': grpc.unary_unary_rpc_method_handler(
+                    servicer.Signal,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_local__pb2.SignalRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.SignalResponse.SerializeToString,
             ),
             'Monitor': grpc.unary_stream_rpc_method_handler(
                     servicer.Monitor,
@@ -559,6 +577,33 @@ class Local:
             '/swarmnet.api.v1.Local/AttachWith',
             swarmnet_dot_api_dot_v1_dot_local__pb2.AttachRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_local__pb2.AttachEvent.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Signal(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Local/Signal',
+            swarmnet_dot_api_dot_v1_dot_local__pb2.SignalRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_local__pb2.SignalResponse.FromString,
             options,
             channel_credentials,
             insecure,

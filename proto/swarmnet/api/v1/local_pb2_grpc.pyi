@@ -76,6 +76,10 @@ class LocalStub:
     """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
     field, answers UNIMPLEMENTED.
     """
+    Signal: _grpc.UnaryUnaryMultiCallable[_local_pb2.SignalRequest, _local_pb2.SignalResponse]
+    """Workers only. Sends a signal to the command of an open Attach stream, unless it has ended. NOT_FOUND for an
+    unknown run_id; FAILED_PRECONDITION if the command has not started. Since 0.6.0.
+    """
     Monitor: _grpc.UnaryStreamMultiCallable[_local_pb2.MonitorRequest, _local_pb2.MonitorLine]
     """Streams the daemon's recent log lines and, with `follow`, new ones."""
 
@@ -125,6 +129,10 @@ class LocalAsyncStub(LocalStub):
     AttachWith: _aio.UnaryStreamMultiCallable[_local_pb2.AttachRequest, _local_pb2.AttachEvent]  # type: ignore[assignment]
     """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
     field, answers UNIMPLEMENTED.
+    """
+    Signal: _aio.UnaryUnaryMultiCallable[_local_pb2.SignalRequest, _local_pb2.SignalResponse]  # type: ignore[assignment]
+    """Workers only. Sends a signal to the command of an open Attach stream, unless it has ended. NOT_FOUND for an
+    unknown run_id; FAILED_PRECONDITION if the command has not started. Since 0.6.0.
     """
     Monitor: _aio.UnaryStreamMultiCallable[_local_pb2.MonitorRequest, _local_pb2.MonitorLine]  # type: ignore[assignment]
     """Streams the daemon's recent log lines and, with `follow`, new ones."""
@@ -238,6 +246,16 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_local_pb2.AttachEvent], _abc.AsyncIterator[_local_pb2.AttachEvent]]:
         """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
         field, answers UNIMPLEMENTED.
+        """
+
+    @_abc_1.abstractmethod
+    def Signal(
+        self,
+        request: _local_pb2.SignalRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_local_pb2.SignalResponse, _abc.Awaitable[_local_pb2.SignalResponse]]:
+        """Workers only. Sends a signal to the command of an open Attach stream, unless it has ended. NOT_FOUND for an
+        unknown run_id; FAILED_PRECONDITION if the command has not started. Since 0.6.0.
         """
 
     @_abc_1.abstractmethod

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmnet/api/v1/options.proto\x12\x0fswarmnet.api.v1\x1a google/protobuf/descriptor.proto\"X\n\x05Roles\x12\x0f\n\x07manager\x18\x01 \x01(\x08\x12\x0e\n\x06worker\x18\x02 \x01(\x08\x12\x0e\n\x06\x63lient\x18\x03 \x01(\x08\x12\x0e\n\x06\x61nyone\x18\x04 \x01(\x08\x12\x0e\n\x06reader\x18\x05 \x01(\x08:G\n\x05roles\x12\x1e.google.protobuf.MethodOptions\x18\x99\x99\x03 \x01(\x0b\x32\x16.swarmnet.api.v1.RolesB\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmnet/api/v1/options.proto\x12\x0fswarmnet.api.v1\x1a google/protobuf/descriptor.proto\"p\n\x05Roles\x12\x0f\n\x07manager\x18\x01 \x01(\x08\x12\x0e\n\x06worker\x18\x02 \x01(\x08\x12\x0e\n\x06\x63lient\x18\x03 \x01(\x08\x12\x0e\n\x06\x61nyone\x18\x04 \x01(\x08\x12\x0e\n\x06reader\x18\x05 \x01(\x08\x12\x16\n\rimage_updater\x18\xa0\x01 \x01(\x08:G\n\x05roles\x12\x1e.google.protobuf.MethodOptions\x18\x99\x99\x03 \x01(\x0b\x32\x16.swarmnet.api.v1.RolesB\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,5 +34,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\025swarmnet/api/v1;apiv1'
   _globals['_ROLES']._serialized_start=84
-  _globals['_ROLES']._serialized_end=172
+  _globals['_ROLES']._serialized_end=196
 # @@protoc_insertion_point(module_scope)

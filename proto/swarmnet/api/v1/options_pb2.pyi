@@ -31,6 +31,7 @@ class Roles(_message.Message):
     CLIENT_FIELD_NUMBER: _builtins.int
     ANYONE_FIELD_NUMBER: _builtins.int
     READER_FIELD_NUMBER: _builtins.int
+    IMAGE_UPDATER_FIELD_NUMBER: _builtins.int
     manager: _builtins.bool
     """swarmnet-manager"""
     worker: _builtins.bool
@@ -41,6 +42,8 @@ class Roles(_message.Message):
     """no certificate needed; only on the bootstrap port and the unix socket"""
     reader: _builtins.bool
     """swarmnet-reader: a read-only client; fields marked debug_redact are redacted in its responses"""
+    image_updater: _builtins.bool
+    """a swarmnet-reader with Client.update_images, which the rpc's handler checks. Since 0.6.0"""
     def __init__(
         self,
         *,
@@ -49,10 +52,11 @@ class Roles(_message.Message):
         client: _builtins.bool = ...,
         anyone: _builtins.bool = ...,
         reader: _builtins.bool = ...,
+        image_updater: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["anyone", b"anyone", "client", b"client", "manager", b"manager", "reader", b"reader", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["anyone", b"anyone", "client", b"client", "image_updater", b"image_updater", "manager", b"manager", "reader", b"reader", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

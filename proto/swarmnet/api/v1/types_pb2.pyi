@@ -950,6 +950,7 @@ class Client(_message.Message):
     REMOVED_FIELD_NUMBER: _builtins.int
     LISTED_KEYS_FIELD_NUMBER: _builtins.int
     LOCKED_OUT_FIELD_NUMBER: _builtins.int
+    UPDATE_IMAGES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """the CN of its certificates"""
     name: _builtins.str
@@ -962,6 +963,8 @@ class Client(_message.Message):
     """all its certificates are refused"""
     locked_out: _builtins.bool
     """in responses: it did not renew during a root rotation. Since 0.5.0."""
+    update_images: _builtins.str
+    """the stack on which this read-only client may call UpdateServiceImage. Since 0.6.0"""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp:
         """for a client created by 0.1.0, the time of its first call"""
@@ -991,10 +994,11 @@ class Client(_message.Message):
         removed: _builtins.bool = ...,
         listed_keys: _abc.Iterable[Global___ListedKey] | None = ...,
         locked_out: _builtins.bool = ...,
+        update_images: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "renewed_at", b"renewed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "id", b"id", "listed_keys", b"listed_keys", "locked_out", b"locked_out", "made_by", b"made_by", "name", b"name", "read_only", b"read_only", "removed", b"removed", "renewed_at", b"renewed_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "id", b"id", "listed_keys", b"listed_keys", "locked_out", b"locked_out", "made_by", b"made_by", "name", b"name", "read_only", b"read_only", "removed", b"removed", "renewed_at", b"renewed_at", "update_images", b"update_images"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
