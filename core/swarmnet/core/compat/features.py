@@ -60,6 +60,7 @@ class Feature(Enum):
     STATE_FORMAT_5 = V0_6, Needs.ALL_NODES, "0.5.0 refuses managers' directories and backups"
     UNREACHABLE_TASKS = V0_6, Needs.ALL_NODES, "a silent node keeps the tasks that are not replaced"
     STATEFUL = V0_6, Needs.ALL_NODES, "a stateful service"
+    FIXED_ADDRESSES = V0_6, Needs.ALL_NODES, "a service's fixed address"
     LAST_NETWORKS = V0_6, Needs.ALL_NODES, "the managers store which networks a down worker may have"
     HOST_RESTARTS = V0_6, Needs.MANAGERS, "a host's restart is not its tasks' failure"
     EVICTIONS = V0_6, Needs.MANAGERS, "tasks leave a node in their service's update order"
