@@ -5,10 +5,11 @@ from __future__ import annotations
 import csv
 import math
 from collections.abc import Collection, Iterable, Mapping
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network.ipam import is_address
 from swarmnet.core.network.port_sources import parse_sources
 from swarmnet.core.text.quantities import size_bytes
 
@@ -188,17 +189,32 @@ def parse_port(text: str, defaults: types.PublishedPort | None = None) -> types.
     )
 
 
-def parse_network(text: str) -> types.NetworkAliases:
-    """Parse a --network value: `my-network` or `name=my-network,alias=database[,alias=...]`."""
+class NetworkOption(NamedTuple):
+    """A --network value: the network, the service's aliases there, and its addresses by field name."""
+
+    network: str
+    names: list[str]
+    addresses: dict[str, str]
+
+
+def parse_network(text: str) -> NetworkOption:
+    """Parse a --network value: `my-network` or `name=my-network[,alias=NAME...][,ip=IP][,ip6=IP]`."""
     if "=" not in text:
-        return types.NetworkAliases(network=text)
-    network = types.NetworkAliases()
+        return NetworkOption(text, [], {})
+    network = NetworkOption("", [], {})
     for part in split_csv(text, f"--network {text!r}"):
         name, _, value = (each.strip() for each in part.partition("="))
         if name == "name" and value and not network.network:
-            network.network = value
+            network = network._replace(network=value)
         elif name == "alias" and value:
             network.names.append(value)
+        elif name in ("ip", "ip6") and name not in network.addresses:
+            if not is_address(value, version := 4 if name == "ip" else 6):
+                raise InvalidArgument(
+                    f"invalid --network {text!r}: {value!r} is not an IPv{version} address",
+                    hint="Write ip=10.9.0.53 or ip6=fd00::53.",
+                )
+            network.addresses[name] = value
         else:
             raise InvalidArgument(
                 f"invalid --network {text!r}: unexpected field {part!r}",

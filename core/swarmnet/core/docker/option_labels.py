@@ -1,5 +1,6 @@
 """The service labels that carry swarmnet's own options through Docker's API and stack files.
 
+    swarmnet.addresses              10.9.0.53, fd00::53
     swarmnet.allow-from             api:5432, *:80@front
     swarmnet.allow-to               example.com:443, 10.0.0.0/8
     swarmnet.egress-policy          learn
@@ -24,8 +25,10 @@ from swarmnet.core.docker.source_label import explained_label, source_warnings
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.ipam import is_address
 from swarmnet.core.network.port_sources import parse_sources, refuse_url
 
+ADDRESSES: Final = "swarmnet.addresses"
 LOCALITY: Final = "swarmnet.endpoint-locality"
 HOST_IP: Final = "swarmnet.host-ip"
 KEEP_CLIENT_ADDRESS: Final = "swarmnet.keep-client-address"
@@ -89,6 +92,7 @@ def labels_with_options(spec: types.ServiceSpec) -> dict[str, str]:
         KEEP_CLIENT_ADDRESS: ", ".join(port_name(each) for each in ports if each.keep_client_address),
         PUBLISH_FROM: ", ".join(f"{port_name(each)}={cidr}" for each in ports for cidr in each.allow_from),
         STATEFUL: "true" if spec.stateful else "",
+        ADDRESSES: ", ".join(each.address for each in spec.addresses),
     }
     return dict(sorted({**spec.labels, **{name: text for name, text in options.items() if text}}.items()))
 
@@ -123,6 +127,13 @@ def _read_stateful(spec: types.ServiceSpec, text: str) -> None:
     if text.lower() not in ("true", "false"):
         raise InvalidArgument(f"invalid value {text!r}", hint="Use true or false.")
     spec.stateful = text.lower() == "true"
+
+
+def _read_addresses(spec: types.ServiceSpec, text: str) -> None:
+    for entry in _entries(text):
+        if not (is_address(entry, 4) or is_address(entry, 6)):
+            raise InvalidArgument(f"invalid address {entry[:64]!r}", hint="Write one such as 10.9.0.53.")
+        spec.addresses.add(address=entry)
 
 
 def _read_host_ips(spec: types.ServiceSpec, text: str) -> None:
@@ -196,5 +207,6 @@ OPTION_LABELS: Final[Mapping[str, Callable[[types.ServiceSpec, str], None]]] = {
     KEEP_CLIENT_ADDRESS: _read_kept_addresses,
     PUBLISH_FROM: _read_sources,
     STATEFUL: _read_stateful,
+    ADDRESSES: _read_addresses,
 }
 """For each label, the function that sets its option in a spec."""

@@ -9,7 +9,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.filters import Predicates, has_label
 from swarmnet.core.docker.objects import Document, enum_name, format_time, meta, overlay
-from swarmnet.core.docker.option_labels import labels_with_options
+from swarmnet.core.docker.option_labels import ADDRESSES, labels_with_options
 from swarmnet.core.docker.service_document import endpoint_document, networks_document, spec_document
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
 
@@ -76,7 +76,10 @@ def sent_spec_document(spec: types.ServiceSpec, *, defaults: bool = False) -> Do
     named = {each["Target"] for each in [*template.get("Networks", ()), *sent.pop("Networks", ())]}
     if named:  # the managers append the ingress network
         template["Networks"] = networks_document(spec)[: len(named)]
-    sent.setdefault("Labels", {})
+    # A stack's keys set addresses without the label, and a removed network takes its address along.
+    sent.setdefault("Labels", {}).pop(ADDRESSES, None)
+    if spec.addresses:
+        sent["Labels"][ADDRESSES] = whole["Labels"][ADDRESSES]
     sent["Mode"] = whole["Mode"]
     endpoint = sent.setdefault("EndpointSpec", {})
     endpoint["Mode"] = endpoint.get("Mode") or "vip"

@@ -215,6 +215,11 @@ class TakenAddresses:
             if address and not ended and network_id in self._networks:
                 self._networks[network_id].release(bare(address))
 
+    def allocate_last(self, network_id: str, address: str) -> None:
+        """Put a free address behind all others, as if it had just been freed."""
+        self._networks[network_id].take(address)
+        self._networks[network_id].release(address)
+
     def replace_network(self, old: types.Network | None, new: types.Network | None) -> None:
         """Forget a network's addresses if the change removed it."""
         if old is not None and new is None:
@@ -276,6 +281,9 @@ class Taken:
 
     def is_held(self, address: str) -> bool:
         return _number(address) in self._held
+
+    def count_users(self, address: str) -> int:
+        return self._held.get(_number(address), 0)
 
     def set_freed(self, numbers: list[int]) -> None:
         before, self.freed = self.freed, {each: None for each in numbers if each not in self._held}

@@ -80,6 +80,14 @@ def _parse_address(text: str, what: str) -> Address:
         raise InvalidArgument(f"invalid {what} {text!r}", hint="Write an address such as 10.1.0.9.") from None
 
 
+def is_address(value: object, version: int) -> bool:
+    """Report whether a value is the text of an address of this IP version, without a zone."""
+    try:
+        return isinstance(value, str) and "%" not in value and ip_address(value).version == version
+    except ValueError:
+        return False
+
+
 def apply(subnets: Sequence[types.Subnet], details: Iterable[types.Subnet]) -> None:
     """Copy the gateway, IP range and aux addresses in `details` to `subnets`, or raise InvalidArgument."""
     by_cidr = {each.cidr: each for each in subnets}

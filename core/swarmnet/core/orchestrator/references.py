@@ -41,11 +41,16 @@ def references(service: types.Service) -> set[Reference]:
 
 
 def service_conflict_keys(old: types.Service | None, new: types.Service) -> Iterable[tuple[str, ...]]:
-    """Return the keys on which a service write conflicts with others: its new references and virtual IPs."""
+    """Return the keys on which a service write conflicts with others: its new references and addresses."""
     before = references(old) if old is not None else set()
     keys: list[tuple[str, ...]] = [("uses", *each) for each in references(new) - before]
     if old is None or old.virtual_addresses != new.virtual_addresses:
         keys += [("addresses", each.network_id) for each in new.virtual_addresses]
+    if old is None or (old.spec.addresses, old.upcoming_addresses) != (
+        new.spec.addresses,
+        new.upcoming_addresses,
+    ):
+        keys += [("addresses", each.network) for each in (*new.spec.addresses, *new.upcoming_addresses)]
     return keys
 
 

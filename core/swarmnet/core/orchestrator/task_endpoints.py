@@ -10,6 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.addresses import Lease, TakenAddresses
 from swarmnet.core.network.index import EndpointIndex, endpoint_conflict_keys
 from swarmnet.core.orchestrator.attached import task_view
+from swarmnet.core.orchestrator.fixed_addresses import reserved_by
 from swarmnet.core.orchestrator.placement import is_on_node
 
 
@@ -67,8 +68,11 @@ def lease_task_addresses(taken: TakenAddresses, old: types.Task | None, new: typ
 def lease_virtual_addresses(
     taken: TakenAddresses, old: types.Service | None, new: types.Service | None
 ) -> None:
-    """Update the taken overlay addresses with a service's virtual IPs after the service changed."""
+    """Update the taken overlay addresses with a changed service's virtual IPs and fixed addresses."""
     taken.replace(_service_leases(old), _service_leases(new))
+    if new is not None and (old is None or old.upcoming_addresses != new.upcoming_addresses):
+        for each in new.upcoming_addresses[:]:
+            taken.allocate_last(each.network, each.address)
 
 
 def _is_ended(task: types.Task) -> bool:
@@ -84,7 +88,8 @@ def _task_leases(task: types.Task | None) -> list[Lease]:
 def _service_leases(service: types.Service | None) -> list[Lease]:
     if service is None:
         return []
-    return [(each.network_id, each.address, False) for each in service.virtual_addresses[:]]
+    virtual = [(each.network_id, each.address) for each in service.virtual_addresses[:]]
+    return [(network_id, address, False) for network_id, address in virtual + reserved_by(service)]
 
 
 def task_conflict_keys(old: types.Task | None, new: types.Task) -> list[tuple[str, ...]]:

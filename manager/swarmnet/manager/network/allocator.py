@@ -58,13 +58,18 @@ def next_node_index(transaction: Transaction) -> int:
 def claim_address(transaction: Transaction, network: types.Network, address: str) -> types.Attachment:
     """Return an interface with a chosen address. Raise InvalidArgument, or AlreadyExists if it is in use."""
     transaction.require_unchanged("addresses", network.meta.id)
-    interface = _interface(network.meta.id, *fixed_addresses(network, address))
+    interface = interface_at(network, address)
     if transaction.get_index(TakenAddresses).on(network.meta.id).is_held(bare(interface.address)):
         raise AlreadyExists(
             f"address {bare(interface.address)} is already in use on network {network.name}",
             hint="Choose another address. Containers keep theirs while their node is down.",
         )
     return interface
+
+
+def interface_at(network: types.Network, address: str) -> types.Attachment:
+    """Return the interface for an address, whether or not it is free."""
+    return _interface(network.meta.id, *fixed_addresses(network, address))
 
 
 def _interface(network_id: str, address: str, address_v6: str = "") -> types.Attachment:

@@ -9,13 +9,15 @@ from typing import cast
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat import wording
+from swarmnet.core.network.addresses import TakenAddresses
+from swarmnet.core.orchestrator.fixed_addresses import reserved_by, uses_address
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_reasons import set_task_message
 from swarmnet.core.orchestrator.tasks import is_attachment, is_ended, is_wanted, waiting_message
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import SERVICES_AT_ONCE, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
-from swarmnet.manager.network.allocator import AddressAllocator
+from swarmnet.manager.network.allocator import AddressAllocator, interface_at
 from swarmnet.manager.orchestrator import leases
 
 KINDS = (types.Task, types.Network, types.Service, types.NetworkEndpoint)
@@ -68,7 +70,7 @@ def _changed_networks(change: Event) -> Iterable[str]:
     if isinstance(old, types.NetworkEndpoint):
         return [old.interface.network_id]  # a lease that is now retained can be recalled
     if isinstance(old, types.Service):
-        return [each.network_id for each in old.virtual_addresses]
+        return [each.network_id for each in old.virtual_addresses] + [id_ for id_, _ in reserved_by(old)]
     return [new.meta.id] if isinstance(new, types.Network) else []
 
 
@@ -136,9 +138,29 @@ class _Pass:
 
     def _attach(self, task: types.Task, network_id: str) -> str:
         """Add an address on the network to the task. Return an error message, or "" on success."""
+        for fixed in task.spec.addresses[:]:
+            if fixed.network == network_id:
+                return self._attach_fixed(task, fixed)
         if (taken := self._take(network_id, task.service_id) or self._inherit(task, network_id)) is None:
             return self._addresses.explain_failure(network_id)
         task.attachments.append(taken)
+        return ""
+
+    def _attach_fixed(self, task: types.Task, fixed: types.FixedAddress) -> str:
+        """Add a fixed address once other services have left it. The scheduler orders one service's tasks."""
+        transaction = self._transaction
+        service, network = (
+            transaction.get(types.Service, task.service_id),
+            transaction.get(types.Network, fixed.network),
+        )
+        if service is None or network is None or (fixed.network, fixed.address) not in reserved_by(service):
+            return f"its service no longer has the address {fixed.address}"
+        tasks = transaction.get_index(Placement).tasks_of(task.service_id).values()
+        own_users = 1 + sum(uses_address(each, fixed) for each in tasks)  # with the reservation
+        if transaction.get_index(TakenAddresses).on(fixed.network).count_users(fixed.address) > own_users:
+            self._waiting[fixed.network][task.service_id] = None
+            return f"waits until the previous task with the address {fixed.address} has stopped"
+        task.attachments.append(interface_at(network, fixed.address))
         return ""
 
     def _inherit(self, task: types.Task, network_id: str) -> types.Attachment | None:

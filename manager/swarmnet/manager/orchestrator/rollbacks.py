@@ -2,7 +2,8 @@
 
 A removed secret, config or network cannot be recovered, so removal is refused while an update may still roll
 back automatically (`updates.specs_held`). After that the object may be removed, and a rollback that needs it
-is refused here. Published ports are never reserved: another service may take a released port.
+is refused here. Published ports are never reserved: another service may take a released port. Fixed
+addresses are reserved for as long as those objects.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.store.state import Transaction
+from swarmnet.manager.control.specs.addresses import resolve_addresses
 from swarmnet.manager.control.specs.ports import resolve_ports
 from swarmnet.manager.control.specs.sent_specs import record_sent_service, sent_form
 from swarmnet.manager.control.specs.service_spec import check_image
@@ -30,6 +32,7 @@ def prepare_rollback(transaction: Transaction, service: types.Service, now: floa
         for config in spec.configs:
             _resolve_reference(transaction, types.Config, config, "config")
         _check_networks(transaction, spec)
+        resolve_addresses(transaction, spec, service)
         resolve_ports(transaction, service.meta.id, spec, now)
         if spec.HasField("sent"):
             record_sent_service(transaction, spec, sent_form(service.previous_spec))

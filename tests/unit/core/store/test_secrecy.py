@@ -34,8 +34,9 @@ PUBLIC = {
         "hostname user workdir secrets configs endpoint force_update cap_add cap_drop read_only ulimits "
         "sysctls dns init no_init groups container_labels aliases registry_auth mesh max_concurrent tty "
         "oom_score_adj log_driver sent open_stdin allow_from allow_to egress_policy platforms image_digest "
-        "image_platforms stateful"
+        "image_platforms stateful addresses"
     ),
+    "FixedAddress": "network address optional",
     "Config": "meta name labels template_driver",
     "Secret": "meta name labels template_driver",
     "Network": (

@@ -241,6 +241,8 @@ class NetworkReconciler:
         """The ids of the sandboxes whose interfaces existed after the last pass."""
         self._disconnected: frozenset[str] = frozenset()
         """The ids of the sandboxes that are in use, but lacked an interface after the last pass."""
+        self._replaced: set[str] = set()
+        """The ids of the sandboxes that are removed because one of their addresses was reassigned."""
         self._opening: frozenset[str] = frozenset()
         """The ids of the networks whose new sandboxes wait for a tunnel through NAT."""
         self._unserved: Mapping[str, set[str]] = {}
@@ -257,6 +259,7 @@ class NetworkReconciler:
         self._zones_outdated = False
         # The managers wait for probes also where this node is further than they know.
         greeted, assignment = _preparing(assignment), await self._switched.admit(assignment)
+        sandboxes = self._without_replaced(sandboxes)
         sandboxes = tuple(replace(e, serving=False) if e.id in self._disconnected else e for e in sandboxes)
         if self._moved is not None:
             (self._address, discovery), self._moved = self._moved, None
@@ -272,6 +275,7 @@ class NetworkReconciler:
         ]
         self._announcer.publish(assignment, existing)
         remote = self._update_remote_endpoints(assignment, now)
+        has_replaced = self._track_replaced(sandboxes)
         groups = self._update_groups(assignment)
         mesh_ports = next(
             (groups[id_].ports for id_, e in assignment.networks.items() if e.network.ingress), ()
@@ -300,6 +304,7 @@ class NetworkReconciler:
             self._check_fit(desired, {id_: each.network for id_, each in assignment.networks.items()})
             connected = self._track_connections(sandboxes, report)
             self._track_unserved(report)
+            self._zones_outdated |= has_replaced
             if not error:
                 self._gateways = {
                     each.id: report.gateway_of(each.id) for each in sandboxes if each.extra_hosts
@@ -381,6 +386,22 @@ class NetworkReconciler:
         )
         self._connected, self._disconnected = {each.id for each in connected}, cut
         return connected
+
+    def _track_replaced(self, sandboxes: Iterable[Sandbox]) -> bool:
+        """Note the sandboxes that have lost an address to another node. Report whether there are any.
+
+        A node without managers learns this only by gossip. Its other sandboxes must reach the new holder.
+        """
+        outranked = self._remote.outranked()
+        replaced = {e.id for e in sandboxes if e.id in outranked and not e.foreign} if outranked else set()
+        self._replaced |= replaced
+        return bool(replaced)
+
+    def _without_replaced(self, sandboxes: Sequence[Sandbox]) -> Sequence[Sandbox]:
+        if not self._replaced:
+            return sandboxes
+        self._replaced &= {each.id for each in sandboxes}
+        return [each for each in sandboxes if each.id not in self._replaced]
 
     def _update_remote_endpoints(
         self, assignment: NetworkAssignment, now: float
@@ -470,6 +491,9 @@ class NetworkReconciler:
         self._add_steps(keys, report)
         keys.inventory.CopyFrom(self._inventory(assignment, report))
         statuses = {each.id: self._sandbox_status(assignment, each, report, error) for each in sandboxes}
+        for id_ in self._replaced:
+            reason = "its address now belongs to a task on another node"
+            statuses[id_] = SandboxStatus(self._namespaces.of(id_, id_), reason, ready=False, is_lost=True)
         self._namespaces.keep_only(statuses)
         failures = {id_: each.error for id_, each in report.networks.items() if each.error}
         failures |= {id_: each.error or error for id_, each in statuses.items() if each.error or error}

@@ -69,6 +69,8 @@ class _Network:
         """The same endpoints by `id`, from which a tuple is built fastest."""
         self._kept: Mapping[str, KeptEndpoints] = {}
         self._outdated: set[Address] = set()
+        self.outranked: set[str] = set()
+        """The ids of the local endpoints whose address the last update found to be reassigned."""
 
     def set_kept(
         self,
@@ -93,7 +95,7 @@ class _Network:
         self, listed: Sequence[Endpoint], local: Sequence[Endpoint], may_retain: Callable[[_Retained], bool]
     ) -> None:
         changed = self._listed.update(listed) | self._local.update(local) | self._outdated
-        self._outdated = set()
+        self._outdated, self.outranked = set(), set()
         changed |= {ip for ip, each in self.retained.items() if not may_retain(each)}
         for ip in sorted(changed, key=int):
             self._resolve(ip, may_retain)
@@ -111,6 +113,7 @@ class _Network:
         listed = tuple(each for each in self._listed[ip] if not self._is_retired(each))
         highest = max((each.number for each in listed + self._local[ip]), default=-1)
         winners = [each for each in listed if each.number == highest]
+        self.outranked.update(each.id for each in self._local[ip] if 0 < each.number < highest)
         if previous is not None and any(_is_same(each, previous.endpoint) for each in winners):
             previous = None  # a restore lowers the number of an endpoint that was signed again
         if previous is not None and previous.endpoint.number > highest and may_retain(previous):
@@ -174,6 +177,10 @@ class RemoteEndpoints:
         """Return the endpoints that are missing only because their nodes' complete lists are not known."""
         retained = self._networks[network_id].retained.values()
         return tuple(each.endpoint for each in retained if each.ended_at is None)
+
+    def outranked(self) -> set[str]:
+        """Return the ids of the local endpoints whose addresses the last updates found to be reassigned."""
+        return {id_ for each in self._networks.values() for id_ in each.outranked}
 
     def versions(self, network_id: str) -> Mapping[str, int]:
         """Return the version of each node's list, as last updated or loaded."""

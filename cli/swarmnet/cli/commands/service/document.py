@@ -72,6 +72,7 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Limits", _resource_lines(spec.limits)),
         ("Reservations", _resource_lines(spec.reservations)),
         ("Networks", [networks.get(each, each) for each in spec.networks]),
+        ("Addresses", [f"{e.address} ({networks.get(e.network, e.network)})" for e in spec.addresses]),
         ("Allow From", [format_rule(rule) for rule in spec.allow_from]),
         ("Allow To", [egress_policy.format_rule(rule) for rule in spec.allow_to]),
         ("Egress Policy", service_egress.mode_of(spec).value if spec.allow_to else spec.egress_policy),

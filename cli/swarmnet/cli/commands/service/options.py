@@ -437,7 +437,7 @@ def _reserve_generic(spec: types.ServiceSpec, added: Sequence[str], removed: Seq
 
 COLLECTIONS: Final[Sequence[Collection]] = (
     Collection("network", "networks", "NETWORK",
-               "Attach to a network: NETWORK or name=NETWORK,alias=NAME.",
+               "Attach to a network: NETWORK or name=NETWORK,alias=NAME,ip=IP,ip6=IP.",
                lambda texts: [parse_network(text).network for text in texts]),
     Collection("env", "env", "KEY[=VALUE]", "Set an environment variable.",
                lambda texts: parse_environment(texts, os.environ), lambda each: each.partition("=")[0], "-e"),
@@ -630,8 +630,7 @@ def apply_collections(spec: types.ServiceSpec, given: Mapping[str, Any]) -> list
             for text in gone
         ]
         if option.name == "network":
-            _drop_aliases(spec, given.get(parameter_name(option.name, "rm")) or ())
-            spec.aliases.extend(parsed for text in added if (parsed := parse_network(text)).names)
+            _edit_network_options(spec, added, given.get(parameter_name(option.name, "rm")) or ())
     if had_egress_rules and not spec.allow_to and not spec.egress_policy:
         spec.egress_policy = policy.Mode.ENFORCE.value  # without rules, the default would allow everything
     return missing
@@ -656,10 +655,20 @@ def _wider_rule(spec: types.ServiceSpec, option: str, text: str) -> str:
     return ""
 
 
-def _drop_aliases(spec: types.ServiceSpec, networks: Sequence[str]) -> None:
-    left = [each for each in spec.aliases if each.network not in networks]
-    del spec.aliases[:]
-    spec.aliases.extend(left)
+def _edit_network_options(spec: types.ServiceSpec, added: Sequence[str], removed: Sequence[str]) -> None:
+    """Drop the aliases and fixed addresses of the removed networks, and set those of the added ones."""
+    options = list(map(parse_network, added))
+    replaced = {*removed, *(each.network for each in options if each.addresses)}
+    aliases = [each for each in spec.aliases if each.network not in removed]
+    addresses = [each for each in spec.addresses if each.network not in replaced]
+    del spec.aliases[:], spec.addresses[:]
+    spec.aliases.extend(aliases)
+    spec.addresses.extend(addresses)
+    for option in options:
+        if option.names:
+            spec.aliases.add(network=option.network, names=option.names)
+        for address in option.addresses.values():
+            spec.addresses.add(network=option.network, address=address)
 
 
 def apply_labels(spec: types.ServiceSpec, added: Iterable[str], removed: Iterable[str] = ()) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -13,6 +14,7 @@ from swarmnet.cli.commands.network.encrypting import check_leader_can_encrypt, w
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
+from swarmnet.core.compat.features import Feature
 from swarmnet.core.docker.blobs import BlobRequest, config_update, secret_update
 from swarmnet.core.docker.compose.checks import network_requests, service_requests, stack_warnings
 from swarmnet.core.docker.compose.context import MAX_BLOB_TOTAL_BYTES, SPLIT_HINT
@@ -27,6 +29,7 @@ from swarmnet.core.limits import NETWORK_REMOVAL_S, PIPELINE_CALL_BYTES
 from swarmnet.core.network import policy
 from swarmnet.core.network.networks import is_encrypted
 from swarmnet.core.orchestrator.access_changes import describe_network_changes
+from swarmnet.core.orchestrator.fixed_addresses import ignored_warning
 
 _LIST_ALL: Final = control.ListRequest()
 _CHECK_TIMEOUT_S: Final = 300.0
@@ -72,7 +75,7 @@ class Deployment:
 
     def run(self) -> dict[str, Convergence]:
         """Check all changes, then make them. Return the progress of each service, by name."""
-        requests = list(service_requests(self._plan, {}))
+        requests = self._requests({})
         known = {each.spec.name: each for each in services_of(self._manager, self._plan.name)}
         steps = [*self._prune(known, requests), *self._networks(), *self._secrets(), *self._configs()]
         # A policy is enforced only once the services have their rules.
@@ -87,7 +90,7 @@ class Deployment:
             wait_until_encrypted(self._manager, self._encrypted_networks, _ENCRYPTION_S)
         progress = {
             step.request.spec.name: _convergence(self._apply(step))
-            for step in self._services(known, list(service_requests(self._plan, self._blob_ids())))
+            for step in self._services(known, self._requests(self._blob_ids()))
         }
         for step in last:
             self._apply(step)
@@ -96,6 +99,21 @@ class Deployment:
     def confirm(self) -> bool:
         """Wait for the nodes to apply the policy that `run` changed. Report whether all have."""
         return confirm_policy(self._manager, services=self._changed_services, networks=self._changed_networks)
+
+    @cached_property
+    def _cluster(self) -> types.Cluster:
+        return self._manager.GetCluster(control.GetClusterRequest()).cluster
+
+    def _requests(self, ids: Mapping[str, str]) -> list[ServiceRequest]:
+        """Return the services' requests, without optional addresses if an older node would ignore them."""
+        requests = list(service_requests(self._plan, ids))
+        if self._cluster.cluster_version < Feature.FIXED_ADDRESSES.since:
+            reason = "that needs release 0.6.0 or later on every node"
+            for spec in (each.spec for each in requests):
+                for fixed in [each for each in spec.addresses if each.optional]:
+                    self._warnings.append(ignored_warning(spec.name, fixed.address, reason))
+                    spec.addresses.remove(fixed)
+        return requests
 
     def _check(self, steps: Sequence[_Step]) -> None:
         """Have the managers check the steps. Large secrets and configs go first, each in its own message."""
@@ -151,7 +169,7 @@ class Deployment:
             if name in BUILT_IN and name not in known:
                 raise local_network_error(name)
         self._check_external("networks", known)
-        by_default = self._manager.GetCluster(control.GetClusterRequest()).cluster.encrypt_by_default
+        by_default = self._cluster.encrypt_by_default
         for request in network_requests(self._plan):
             if (network := known.get(request.name)) is None:
                 yield _Step("create_network", request, f"Creating network {request.name}")
@@ -238,13 +256,16 @@ class Deployment:
         self, known: Mapping[str, types.Service], requests: Sequence[ServiceRequest]
     ) -> Iterator[_Step]:
         """Yield the updates first, because they may free a port for a new service."""
+        upcoming = [fixed for each in requests for fixed in each.spec.addresses]
         for request in sorted(requests, key=lambda each: each.spec.name not in known):
             spec = request.spec
             fields: dict[str, Any] = {
                 "spec": spec,
                 "as_given": request.as_given,
                 "registry_auth": self._options.auth(spec),
+                "upcoming_addresses": upcoming,
             }
+            upcoming = []  # the first call precedes all the stack's automatic addresses
             if (current := known.get(spec.name)) is None:
                 yield _Step(
                     "create_service", control.CreateServiceRequest(**fields), f"Creating service {spec.name}"

@@ -16,6 +16,7 @@ from swarmnet.core.docker.service_request import ServiceRequest, service_request
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network import policy
 from swarmnet.core.network.networks import check_policy_applies, check_request
+from swarmnet.core.orchestrator.fixed_addresses import check_single_task, ignored_warning
 from swarmnet.core.orchestrator.mounts import check_options
 from swarmnet.core.orchestrator.rule_warnings import network_warnings, service_warnings
 
@@ -30,6 +31,7 @@ def service_requests(plan: Plan, ids: Mapping[str, str]) -> Iterator[ServiceRequ
     for document in plan.services(ids):
         with _naming(f"service {document['Name']}"):
             request = service_request(document)
+            request.spec.addresses.extend(plan.addresses(request.spec.name))
             for mount in request.spec.mounts:
                 check_options(mount)
         yield request
@@ -57,6 +59,10 @@ def stack_warnings(plan: Plan, requests: Sequence[ServiceRequest], deployed: Col
     for request in requests:
         warnings += [f"service {request.spec.name}: {each}" for each in request.warnings]
         warnings += service_warnings(request.spec, exists)
+        try:
+            check_single_task(spec := request.spec)
+        except InvalidArgument as error:
+            warnings += [ignored_warning(spec.name, each.address, error.message) for each in spec.addresses]
     for network in network_requests(plan):
         try:
             warnings += network_warnings(network, exists)

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.compose.merging import is_external
 from swarmnet.core.docker.compose.specs import Scope, networks_of, service_spec
 from swarmnet.core.docker.compose.stack import Stack
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network.ipam import is_address
 
 _NETWORK_FLAGS: Final = {"attachable": "Attachable", "internal": "Internal", "enable_ipv6": "EnableIPv6"}
 
@@ -84,6 +86,15 @@ class Plan:
         volumes = {key: self._volume_options(each) for key, _, each in self._definitions("volumes")}
         scope = Scope(self.name, self._names, ids, volumes)
         return [service_spec(name, each, scope) for name, each in self._services.items()]
+
+    def addresses(self, service_name: str) -> Iterator[types.FixedAddress]:
+        """Yield the fixed addresses that a service asks for, for which the Docker API has no field."""
+        for key, options in networks_of(self._services[service_name.removeprefix(f"{self.name}_")]).items():
+            for version in (4, 6):
+                if is_address(address := (options or {}).get(f"ipv{version}_address"), version):
+                    yield types.FixedAddress(
+                        network=self._names["networks"][key], address=address, optional=True
+                    )
 
     def _network(self, name: str, network: Document) -> Document:
         ipam = network.get("ipam", {})

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.orchestrator.fixed_addresses import uses_address
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.orchestrator.slots import machine
@@ -49,6 +50,8 @@ class Destinations:
             and not (before.unreachable and machine.may_run_twice(spec))
         ):
             return None
+        if task.spec.addresses and self._is_address_in_use(task):
+            return None
         if task.stand_in:
             silent = [each for each in self._placement.in_slot(task) if each.unreachable and is_wanted(each)]
             if machine.stand_in_kind(spec, silent, self._nodes) != task.stand_in:
@@ -64,6 +67,16 @@ class Destinations:
         if is_present and not would_fit(task, node.meta.id):
             return ANYWHERE
         return Destination(node.meta.id, f"the slot waits for node {node.hostname}, which has its volumes")
+
+    def _is_address_in_use(self, task: types.Task) -> bool:
+        """Report whether another task of the service may still use one of this task's fixed addresses."""
+        is_replacement = task.stand_in == types.STAND_IN_REPLACEMENT
+        return any(
+            uses_address(other, fixed)
+            for other in self._placement.tasks_of(task.service_id).values()
+            if is_on_node(other) and not (is_replacement and other.unreachable and is_wanted(other))
+            for fixed in task.spec.addresses
+        )
 
     def _of_stateful(self, task: types.Task) -> Destination | None:
         tasks = self._placement.in_slot(task)

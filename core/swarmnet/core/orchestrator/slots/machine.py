@@ -327,7 +327,10 @@ def _is_current(task: types.Task, service: types.Service) -> bool:
 
 def _starts_first(turn: _Turn) -> bool:
     service = turn.context.service
-    policy = service.spec.update if any(map(is_evicted, turn.slot.tasks)) else policy_of(service)
+    evicted = list(filter(is_evicted, turn.slot.tasks))
+    if any(task.spec.addresses for task in evicted):  # during a paused update, the successor has them too
+        return False
+    policy = service.spec.update if evicted else policy_of(service)
     return policy.order == types.UPDATE_ORDER_START_FIRST
 
 
@@ -361,7 +364,7 @@ def extra_node(silent: Iterable[types.Task], nodes: Nodes) -> str:
 
 def may_run_twice(spec: types.ServiceSpec) -> bool:
     """Report whether a second task of a slot is harmless beside one that may still be alive."""
-    return not (spec.stateful or is_job(spec) or has_writable_mounts(spec))
+    return not (spec.stateful or spec.addresses or is_job(spec) or has_writable_mounts(spec))
 
 
 def unconfirmed_orphan(tasks: Sequence[types.Task], nodes: Nodes) -> types.Task | None:

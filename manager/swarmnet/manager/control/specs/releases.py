@@ -41,7 +41,9 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
 
 
 def check_restrictions(view: State | Transaction, spec: types.ServiceSpec) -> None:
-    """Raise FailedPrecondition if a node would ignore the spec's egress policy, sources or `stateful`."""
+    """Raise FailedPrecondition if a node would ignore an egress policy, sources, addresses or `stateful`."""
+    if spec.addresses:
+        require_feature(view, Feature.FIXED_ADDRESSES)
     if spec.stateful:
         require_feature(view, Feature.STATEFUL)
     if spec.allow_to or spec.egress_policy:

@@ -45,8 +45,8 @@ def validated_spec(spec: types.ServiceSpec) -> types.ServiceSpec:
     if labels := sorted(OPTION_LABELS.keys() & out.labels.keys()):
         raise InvalidArgument(
             f"the label {labels[0]} works only in stack files and in the Docker API",
-            hint="Use --allow-from, --allow-to, --egress-policy, --endpoint-locality, --publish or "
-            "--stateful, or their fields in ServiceSpec.",
+            hint="Use --allow-from, --allow-to, --egress-policy, --endpoint-locality, --network, "
+            "--publish or --stateful, or their fields in ServiceSpec.",
         )
     _check_mode(out)
     service_egress.normalize(out)
