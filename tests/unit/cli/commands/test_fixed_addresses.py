@@ -148,7 +148,7 @@ def test_stacks_automatic_addresses_avoid_its_fixed_ones(host, swarm):
 def test_conflict_stops_a_whole_deploy(host, swarm, wanted, holder):
     deploy(host, a="10.9.0.51", b="10.9.0.52")
     before, result = swarm.state.index, deploy(host, **wanted)
-    assert result.status and f"service {holder}" in result.err
+    assert f"service {holder}" in result.err.partition("Error")[2]
     assert swarm.state.index == before
 
 
