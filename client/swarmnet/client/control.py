@@ -169,6 +169,7 @@ class Control:
     ListServices = Rpc(control.ListRequest, control.ListServicesResponse)
     GetService = Rpc(control.GetRequest, control.ServiceView)
     UpdateService = Rpc(control.UpdateServiceRequest, control.UpdateServiceResponse)
+    UpdateServiceImage = Rpc(control.UpdateServiceImageRequest, control.UpdateServiceResponse)
     CheckChanges = Rpc(control.CheckChangesRequest, control.CheckChangesResponse)
     RollbackService = Rpc(control.GetRequest, control.ServiceView)
     ScaleService = Rpc(control.ScaleServiceRequest, control.ServiceView)

@@ -9,6 +9,7 @@ from swarmnet.core.limits import MAX_NAME_LENGTH
 
 ID_LENGTH: Final = 25
 SHORT_ID_LENGTH: Final = 12
+STACK_IMAGE_LABEL: Final = "com.docker.stack.image"
 STACK_LABEL: Final = "com.docker.stack.namespace"
 """The label that names an object's stack."""
 _SERVICE_DIGITS: Final = 9

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from swarmnet.cli.connection.endpoint import Credentials, Endpoint, credentials_in, parse_endpoints
+from swarmnet.cli.connection.endpoint import Credentials, Endpoint, credentials_in, parse_endpoints, read_pem
 from swarmnet.core.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -83,6 +83,19 @@ class Session:
     def uses_local_daemon(self) -> bool:
         """True if no option, variable or context selects a manager, so that the local daemon is used."""
         return not self._host and not self.contexts.get(self.context).host
+
+    @property
+    def is_read_only(self) -> bool:
+        """True if the selected certificate has the read-only role, as that of an image updater does."""
+        endpoints, credentials = self._resolve()
+        if credentials is None or endpoints[0].path:
+            return False
+        from swarmnet.cli.connection.credentials import is_read_only
+
+        try:
+            return is_read_only(read_pem(credentials.certificate).decode())
+        except ValueError:  # the connection explains what is wrong with the file
+            return False
 
     def client(self) -> Client:
         """Return an asyncio client for the selected managers."""

@@ -65,6 +65,7 @@ class Feature(Enum):
     HOST_RESTARTS = V0_6, Needs.MANAGERS, "a host's restart is not its tasks' failure"
     EVICTIONS = V0_6, Needs.MANAGERS, "tasks leave a node in their service's update order"
     PORT_FORWARD = V0_6, Needs.ALL_NODES, "port forwarding"
+    IMAGE_UPDATERS = V0_6, Needs.MANAGERS, "a client that only updates images"
     INSTANT_ROTATIONS = V0_6, Needs.ALL_NODES, "events give the reason for an unused network's rotation"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:

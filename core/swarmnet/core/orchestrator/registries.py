@@ -42,3 +42,15 @@ def repository_and_reference(image: str) -> tuple[str, str]:
     if registry in DOCKER_HUB_NAMES and "/" not in repository:
         repository = f"library/{repository}"
     return repository, digest or tag or "latest"
+
+
+def repository_of(image: str) -> tuple[str, str]:
+    """Return an image's registry and its path there, which are the same for all spellings of its name."""
+    registry = registry_of(image)
+    return DOCKER_HUB if registry in DOCKER_HUB_NAMES else registry, repository_and_reference(image)[0]
+
+
+def without_reference(image: str) -> str:
+    """Return an image's name without its tag and digest."""
+    path, slash, last = image.partition("@")[0].rpartition("/")
+    return path + slash + last.partition(":")[0]

@@ -25,6 +25,8 @@ def check_forwardable(state: State, method: str, request: bytes) -> None:
     if method in _REQUESTS and not is_enabled(state, Feature.STATEFUL):  # the newest restriction
         with suppress(DecodeError):  # the leader refuses the request
             check_restrictions(state, _REQUESTS[method].FromString(request).spec)
+    if method == "UpdateServiceImage":  # an older leader's refusal would not say why
+        require_feature(state, Feature.IMAGE_UPDATERS)
     if not is_enabled(state, Feature.EXACT_REQUESTS) and _asks_exactly(method, request):
         require_feature(state, Feature.EXACT_REQUESTS)
 

@@ -10,6 +10,7 @@ from swarmnet.core.compat import wording
 from swarmnet.core.errors import AlreadyExists, Cause, FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.orchestrator.access_changes import Addition, describe_service_changes
+from swarmnet.core.orchestrator.image_names import pinned
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job, max_concurrent
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import name_entry, services_using
@@ -26,6 +27,7 @@ from swarmnet.manager.control.keys import missed_key_hint
 from swarmnet.manager.control.paging import Position, list_page
 from swarmnet.manager.control.policy import check_nodes_confine, check_rules
 from swarmnet.manager.control.slot_data import left_volumes, slot_hint, waiting_slots
+from swarmnet.manager.control.specs import image_updates
 from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
 from swarmnet.manager.control.specs.ports import keep_allocated_ports, resolve_ports
 from swarmnet.manager.control.specs.registry_auth import check_same_credentials, store_credentials
@@ -41,6 +43,7 @@ from swarmnet.manager.control.specs.task_spec import resolve_files
 from swarmnet.manager.control.specs.templates import check_templates
 from swarmnet.manager.control.specs.warnings import access_warnings, data_warnings, warnings_of
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
+from swarmnet.manager.server.identity import current_caller
 
 
 class ServiceHandlers(HandlerGroup):
@@ -174,6 +177,45 @@ class ServiceHandlers(HandlerGroup):
             warnings=[*changes, *warnings],
             additions=[each for each in changes if isinstance(each, Addition)],
         )
+
+    async def UpdateServiceImage(
+        self, request: control.UpdateServiceImageRequest, context: object
+    ) -> control.UpdateServiceResponse:
+        caller, state = current_caller(), self._store.state
+        # Each client has its own request ids, so this one cannot use up an operator's.
+        call, ref = call_of(request, caller.node_id), lookup.ref_of(request)
+        check_same_call(state, call)
+        if applied := self._first_service(call, ref):
+            return control.UpdateServiceResponse(service=self._service_view(applied))
+
+        def authorize(spec: types.ServiceSpec) -> str:
+            image_updates.check_grant(state, caller, spec)
+            return image_updates.allowed_image(state, spec, request.image)
+
+        before = lookup.service(state, ref).spec
+        wanted = control.UpdateServiceRequest(spec=types.ServiceSpec(image=authorize(before)))
+        found = await self._resolver.for_service(state, wanted, before, confirm=True)
+
+        def decide(transaction: Transaction) -> types.Service:
+            if first := self._first_service(call, ref):
+                return first
+            service = transaction.edit(lookup.service(transaction, ref))
+            image = authorize(service.spec)  # again, because the lookup took time
+            check_version(service, request.version, f"service {service.spec.name}")
+            spec = image_updates.with_image(transaction, service.spec, image, found)
+            event = self._action_event("image-update", (service.meta.id, spec.name))
+            event.type = types.EVENT_TYPE_SERVICE  # as a swarm event, it could evict the operators' events
+            for key, each in (("image.old", service.spec), ("image.new", spec)):
+                event.attributes[key] = pinned(each.image, each.image_digest)
+            if _apply_spec(service, spec, seconds(self._store.now())):
+                image_updates.check_rollback_target(service)
+                transaction.put(service)
+                transaction.add_event(event)
+            return service
+
+        service = await self._commit_change(decide, call)
+        warnings = image_updates.image_warnings(before, service.spec, found)
+        return control.UpdateServiceResponse(service=self._service_view(service), warnings=warnings)
 
     async def RollbackService(self, request: control.GetRequest, context: object) -> control.ServiceView:
         changes: list[str] = []

@@ -187,7 +187,7 @@ def _includes(roles: Roles, role: CallerRole) -> bool:
         case CallerRole.CLIENT:
             return roles.client
         case CallerRole.READER:
-            return roles.reader
+            return roles.reader or roles.image_updater
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,8 @@ from typing import Protocol
 
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import PermissionDenied, Unauthenticated
+from swarmnet.core.compat.features import Feature
+from swarmnet.core.errors import InvalidArgument, PermissionDenied, Unauthenticated
 from swarmnet.core.identity.certificates import expires_at, is_issued_by_first_root, renew_at
 from swarmnet.core.identity.clients import (
     add_client,
@@ -24,12 +25,14 @@ from swarmnet.core.identity.clients import (
     put_client,
 )
 from swarmnet.core.identity.listed_keys import add_client_key, credential_in
+from swarmnet.core.ids import check_name
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
 from swarmnet.core.store.events import CREDENTIALS_RENEW
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.control.context import new_id
+from swarmnet.manager.control.specs.releases import require_feature
 from swarmnet.manager.server.admission import PeerContext
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.operator_audit import operator_event, operator_name
@@ -58,7 +61,15 @@ class ClientIssuer:
         Signing comes first, so that an invalid request changes nothing.
         """
         caller, now = current_caller(), seconds(self._store.now())
-        if not caller.node_id or request.another:
+        is_new = not caller.node_id or request.another
+        if request.update_images:
+            if not (is_new and request.read_only):
+                raise InvalidArgument(
+                    "update_images is only for a new read-only client", hint="Set `another` and `read_only`."
+                )
+            check_name(request.update_images, "stack")
+            require_feature(self._store.state, Feature.IMAGE_UPDATERS)
+        if is_new:
             return await self._create(caller, request, now)
         client = known_client(self._store.state, caller.node_id) or legacy_client(caller.node_id, now)
         answer = self._answer(request.csr_pem, caller.node_id, caller.role, _lifetime_s(client, now))
@@ -79,6 +90,7 @@ class ClientIssuer:
             )
         id_, role = new_id(), CallerRole.READER if request.read_only else CallerRole.CLIENT
         answer = self._answer(request.csr_pem, id_, role, CERTIFICATE_LIFETIME_S)
+        answer.update_images = request.update_images
 
         def decide(transaction: Transaction) -> None:
             if caller.node_id and not is_client_accepted(
@@ -89,13 +101,16 @@ class ClientIssuer:
                 id=id_,
                 name=request.name,
                 read_only=request.read_only,
+                update_images=request.update_images,
                 created_at=stamp(now),
                 made_by=operator_name(self._store.state, caller, self._node_id),
             )
             _record_certificate(client, answer.certificate_pem, now)
             add_client(transaction, client, now)
-            kind = "read-only" if client.read_only else "operator"
-            transaction.add_event(self._event("credentials-create", client, kind=kind))
+            access = {"kind": "read-only" if client.read_only else "operator"}
+            if client.update_images:
+                access = {"kind": "update-images", "stack": client.update_images}
+            transaction.add_event(self._event("credentials-create", client, **access))
 
         await self._store.transact(decide)
         return answer

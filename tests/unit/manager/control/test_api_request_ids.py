@@ -38,6 +38,7 @@ CALLS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "UpdateConfig": ({"ref": "old", "labels": {"a": "1"}}, {"labels": {"a": "2"}}),
     "UpdateSecret": ({"ref": "old", "labels": {"a": "1"}}, {"labels": {"a": "2"}}),
     "UpdateService": ({"ref": "old", "spec": spec("old", env=["A=1"])}, {"spec": spec("old", env=["A=2"])}),
+    "UpdateServiceImage": ({"ref": "web", "image": "web:2"}, {"image": "web:3"}),
     "UpdateNode": ({"ref": "w1", "labels": {"a": "1"}}, {"ref": "w2"}),
     "ScaleService": ({"ref": "old", "replicas": 2}, {"replicas": 3}),
     "UpdateNetwork": ({"ref": "front", "policy": "off"}, {"ref": "plain"}),
@@ -81,6 +82,8 @@ async def upgrading() -> Store:
     local.edit(made.state, types.Cluster, "cluster", lambda cluster: cluster.MergeFrom(public))
     local.edit(made.state, store.ClusterSecrets, "cluster", lambda held: held.MergeFrom(private))
     local.edit(made.state, types.Network, "net-front", lambda each: each.options.update(policy="learn"))
+    local.edit(made.state, types.Node, "node-w1", lambda each: each.capabilities.images.append("web:2"))
+    local.edit(made.state, types.Service, "svc-web", lambda each: setattr(each.spec, "image", "web:1"))
     await call(made, "CreateConfig", "", name="old")
     await call(made, "CreateSecret", "", name="old")
     await call(made, "CreateService", "", spec=spec("old"))

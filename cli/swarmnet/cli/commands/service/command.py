@@ -156,6 +156,9 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
     """
     from swarmnet.core.compat.wording import is_addition
 
+    if session.is_read_only:
+        _update_image(session, name, detach=detach, quiet=quiet)
+        return
     if given.pop("rollback"):
         if given["stateful"] is False or any(value not in (None, (), False) for value in given.values()):
             raise InvalidArgument(
@@ -173,6 +176,16 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
         sets_policy = any(value for key, value in given.items() if key.startswith(("allow_", "egress_")))
         confirm = sets_policy or bool(view.access_changes)
         _converge(session, Convergence.of_update(view.service), quiet=quiet, confirm=confirm)
+
+
+def _update_image(session: Session, name: str, *, detach: bool, quiet: bool) -> None:
+    from swarmnet.cli.commands.service.image_update import ImageConvergence, update_image
+
+    changed = update_image(session.manager, click.get_current_context())
+    echo(name)
+    _warn(changed.warnings)
+    if not detach:
+        _converge(session, ImageConvergence.of_update(changed.service.service), quiet=quiet)
 
 
 def _update_request(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Final
 
 import click
@@ -17,7 +18,8 @@ from swarmnet.cli.output.printing import Listing, Row, act_on_each, echo, list_o
 from swarmnet.cli.parsing.arguments import FOLDER
 from swarmnet.cli.parsing.filters import Filter
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError
+from swarmnet.core.ids import check_name
 
 _CLIENTS: Final = Listing(
     {
@@ -57,8 +59,15 @@ def credentials() -> None:
     "--name", default="", metavar="NAME", help="Client name in lists and events.  [default: client-N]"
 )
 @click.option("--read-only", is_flag=True, help="Allow only reads, and no access to secrets.")
+@click.option(
+    "--update-images",
+    "stacks",
+    multiple=True,
+    metavar="STACK",
+    help="Allow only reads, and changing the image tag or digest of this stack's services.",
+)
 @click.pass_obj
-def create(session: Session, folder: str, name: str, read_only: bool) -> None:
+def create(session: Session, folder: str, name: str, read_only: bool, stacks: tuple[str, ...]) -> None:
     """Create a client certificate and write its files to FOLDER.
 
     \b
@@ -68,8 +77,24 @@ def create(session: Session, folder: str, name: str, read_only: bool) -> None:
     from swarmnet.cli.connection.credentials import is_read_only, save
     from swarmnet.host.node.identity import make_request
 
+    if len(stacks) + read_only > 1:
+        raise InvalidArgument(
+            "--update-images cannot be repeated or combined with --read-only",
+            hint="Create separate credentials for each purpose.",
+        )
+    stack = check_name(stacks[0], "stack") if stacks else ""
+    warnings = list(_stack_warnings(session, stack)) if stack else []
     csr = make_request()
-    answer = session.manager.certify(csr.pem.decode(), another=True, name=name, read_only=read_only)
+    answer = session.manager.certify(
+        csr.pem.decode(), another=True, name=name, read_only=read_only or bool(stack), update_images=stack
+    )
+    if answer.update_images != stack:
+        with suppress(SwarmnetError):  # this only frees the name: nobody has the client's key
+            session.manager.RemoveClient(control_pb2.GetRequest(ref=answer.node_id))
+        raise FailedPrecondition(
+            "the leader runs a release before 0.6.0, which does not support --update-images",
+            hint="Upgrade all managers first. No file was written.",
+        )
     if read_only and not is_read_only(answer.certificate_pem):
         raise FailedPrecondition(
             "the leader runs 0.1.0, which cannot issue read-only certificates",
@@ -85,6 +110,25 @@ def create(session: Session, folder: str, name: str, read_only: bool) -> None:
         f"# or create a context: swarmnet context create --host $SWARMNET_HOST "
         f"--credentials {shlex.quote(folder)} NAME"
     )
+    for warning in warnings:
+        echo(f"Warning: {warning}", err=True)
+
+
+def _stack_warnings(session: Session, stack: str) -> Iterator[str]:
+    """Warn about an unknown stack, and about the rights on hosts that its images get."""
+    from swarmnet.cli.commands.stack.deploy import services_of
+
+    if not (services := services_of(session.manager, stack)):
+        yield f"stack {stack} has no services yet"
+    for spec in (each.spec for each in services):
+        rights = [f"capability {each}" for each in spec.cap_add]
+        for mount in spec.mounts:
+            if mount.type == types.MOUNT_TYPE_BIND:
+                rights.append(f"bind mount {mount.source}")
+            elif "device" in mount.volume_options:
+                rights.append(f"the device or directory at {mount.target}")
+        if rights:
+            yield f"these credentials choose the code of service {spec.name}, which has {', '.join(rights)}"
 
 
 @credentials.command()
@@ -106,7 +150,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
         {
             "name": lambda each, text: text in each.name,
             "id": lambda each, text: each.id.startswith(text),
-            "access": lambda each, text: _access(each) == text,
+            "access": lambda each, text: text in (_access(each), _access(each).partition(":")[0]),
             "status": lambda each, text: _status(each) == text,
         },
     )
@@ -152,6 +196,8 @@ def rm(session: Session, clients: tuple[str, ...]) -> None:
 
 
 def _access(client: types.Client) -> str:
+    if client.update_images:
+        return f"update-images:{client.update_images}"
     return "read-only" if client.read_only else "full"
 
 

@@ -15,12 +15,11 @@ from swarmnet.core.docker.compose.context import Budget
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.option_labels import HOST_IP
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.ids import STACK_LABEL
+from swarmnet.core.ids import STACK_IMAGE_LABEL, STACK_LABEL
 from swarmnet.core.orchestrator.modes import MODES
 from swarmnet.core.text.quantities import duration_ns, size_bytes
 
 NAMESPACE: Final = STACK_LABEL
-IMAGE: Final = "com.docker.stack.image"
 _ALL_ADDRESSES: Final = (None, "0.0.0.0", "::")  # noqa: S104
 _FILE_MODE: Final = 0o444
 
@@ -73,7 +72,9 @@ def service_spec(name: str, service: Document, scope: Scope) -> Document:
     document: Document = {
         "Name": f"{scope.stack}_{name}",
         "Labels": dict(
-            sorted((scope.labels_of(deploy) | {IMAGE: service["image"]} | _host_ips(service)).items())
+            sorted(
+                (scope.labels_of(deploy) | {STACK_IMAGE_LABEL: service["image"]} | _host_ips(service)).items()
+            )
         ),
         "TaskTemplate": template,
         "Mode": _mode(deploy, f"{path}.deploy"),

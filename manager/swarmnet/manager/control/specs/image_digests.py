@@ -109,8 +109,13 @@ class Resolver:
         state: State,
         request: control.CreateServiceRequest | control.UpdateServiceRequest,
         before: types.ServiceSpec,
+        *,
+        confirm: bool = False,
     ) -> Lookup:
-        """Look up a request's image. `before` is the service's spec; empty for a new one."""
+        """Look up a request's image. `before` is the service's spec; empty for a new one.
+
+        With `confirm`, the registry gets as much time for a given digest as for a tag.
+        """
         image = request.spec.image
         workers = [node for node in state.all(types.Node) if node.role == types.ROLE_WORKER]
         if not _is_pulled(state, image, workers):
@@ -120,7 +125,7 @@ class Resolver:
         if not request.HasField("registry_auth") and stored is not None and same_registry:
             auth = types.RegistryAuth.FromString(stored.data)
         try:
-            return await self._look_up(state, image, auth)
+            return await (self._ask_registry if confirm else self._look_up)(state, image, auth)
         except FailedPrecondition as error:
             if image == before.image or not isinstance(error, jobs.RegistryDown):
                 return Lookup(error=error.message)
@@ -181,6 +186,10 @@ def _newest_digest(answer: dispatcher.Answer, image: str) -> str:
     return copies[-1].name.partition("@")[2] if copies else ""
 
 
+def is_loaded(image: str, nodes: Sequence[types.Node]) -> bool:
+    return any({image, untagged(image)}.intersection(each.capabilities.images) for each in nodes)
+
+
 def _is_pulled(state: State, image: str, workers: Sequence[types.Node]) -> bool:
     """Report whether workers are to pull an image themselves: none has it loaded, and not all have engines.
 
@@ -188,6 +197,6 @@ def _is_pulled(state: State, image: str, workers: Sequence[types.Node]) -> bool:
     """
     if image == HOST or not is_enabled(state, Feature.IMAGE_PULLS):
         return False
-    if any({image, untagged(image)}.intersection(each.capabilities.images) for each in workers):
+    if is_loaded(image, workers):
         return False
     return not workers or any("docker" not in each.capabilities.executors for each in workers)
