@@ -10,6 +10,7 @@ from swarmnet.core.compat import wording
 from swarmnet.core.errors import AlreadyExists, Cause, FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.orchestrator.access_changes import Addition, describe_service_changes
+from swarmnet.core.orchestrator.fixed_addresses import check_single_task
 from swarmnet.core.orchestrator.image_names import pinned
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job, max_concurrent
 from swarmnet.core.orchestrator.placement import Placement
@@ -28,6 +29,7 @@ from swarmnet.manager.control.paging import Position, list_page
 from swarmnet.manager.control.policy import check_nodes_confine, check_rules
 from swarmnet.manager.control.slot_data import left_volumes, slot_hint, waiting_slots
 from swarmnet.manager.control.specs import image_updates
+from swarmnet.manager.control.specs.addresses import record_upcoming, resolve_addresses
 from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
 from swarmnet.manager.control.specs.ports import keep_allocated_ports, resolve_ports
 from swarmnet.manager.control.specs.registry_auth import check_same_credentials, store_credentials
@@ -66,6 +68,7 @@ class ServiceHandlers(HandlerGroup):
             service_id, exists = self._find_created(
                 transaction, call, types.Service, lambda found: found.spec.name == spec.name
             )
+            ignored: list[str] = []
             if not exists:
                 _check_name_free(transaction, spec.name)
                 image.apply(transaction, spec, types.ServiceSpec())
@@ -75,6 +78,8 @@ class ServiceHandlers(HandlerGroup):
                 if is_job(spec):
                     service.run_at.CopyFrom(self._store.now())
                 _resolve_references(transaction, service.spec)
+                ignored = resolve_addresses(transaction, service.spec)
+                record_upcoming(transaction, service, request.upcoming_addresses)
                 check_templates(transaction, service.spec)
                 check_managers(transaction, service.spec)
                 resolve_ports(transaction, service_id, service.spec, seconds(self._store.now()))
@@ -86,7 +91,7 @@ class ServiceHandlers(HandlerGroup):
             taken = created.spec
             check_same_credentials(transaction, taken, request, self._store.state.applied(call.key))
             warnings = [*image.warnings(taken), *warnings_of(transaction, taken), *data_warnings(taken)]
-            return control.CreateServiceResponse(id=service_id, warnings=warnings)
+            return control.CreateServiceResponse(id=service_id, warnings=ignored + warnings)
 
         return await self._store.transact(decide, call)
 
@@ -140,6 +145,7 @@ class ServiceHandlers(HandlerGroup):
         if applied is None and (request.resolve_image or spec.image != before.image):
             image = await self._resolver.for_service(self._store.state, request, before)
         changes: list[str] = []
+        address_warnings: list[str] = []
 
         def decide(transaction: Transaction) -> types.Service:
             if service := self._first_service(call, ref):
@@ -151,6 +157,9 @@ class ServiceHandlers(HandlerGroup):
                 check_version(service, request.version, f"service {service.spec.name}")
                 _check_immutable_fields(service, spec)
                 _resolve_references(transaction, spec)
+                del spec.addresses[:]  # an attempt that was rejected may have omitted some
+                spec.addresses.extend(request.spec.addresses)
+                address_warnings[:] = resolve_addresses(transaction, spec, service)
                 check_templates(transaction, spec, service.spec)
                 check_managers(transaction, spec)
                 check_nodes_confine(self._store.state, service, spec)
@@ -163,13 +172,14 @@ class ServiceHandlers(HandlerGroup):
                 if (spec.image, spec.health) != (service.spec.image, service.spec.health):
                     check_host_health_options(spec)  # an unchanged check may date from 0.1.0
                 changes[:] = describe_service_changes(service.spec, spec)
-                if _apply_spec(service, spec, seconds(self._store.now())):
+                has_upcoming = record_upcoming(transaction, service, request.upcoming_addresses)
+                if _apply_spec(service, spec, seconds(self._store.now())) or has_upcoming:
                     transaction.put(service)
             return service
 
         service = await self._commit_change(decide, call)
         warnings = [*image.warnings(service.spec), *warnings_of(Transaction(self._store.state), service.spec)]
-        warnings += data_warnings(service.spec, before)
+        warnings += [*address_warnings, *data_warnings(service.spec, before)]
         view = self._service_view(service)
         view.access_changes.extend(changes)
         return control.UpdateServiceResponse(
@@ -359,6 +369,8 @@ def _scale(service: types.Service, replicas: int, now: float) -> None:
     else:
         service.previous_spec.CopyFrom(service.spec)
     service.spec.replicas = replicas
+    if service.spec.addresses:
+        check_single_task(service.spec)
 
 
 def _apply_spec(service: types.Service, spec: types.ServiceSpec, now: float) -> bool:

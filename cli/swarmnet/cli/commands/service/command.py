@@ -217,7 +217,8 @@ def _update_request(
 def _with_id(session: Session, text: str) -> str:
     """Replace the network name in a --network value with its ID, which is what stored specs contain."""
     wanted = parse_network(text)
-    return ",".join((f"name={_network_id(session, wanted.network)}", *(f"alias={n}" for n in wanted.names)))
+    fields = [("name", _network_id(session, wanted.network)), *(("alias", each) for each in wanted.names)]
+    return ",".join(map("=".join, (*fields, *wanted.addresses.items())))
 
 
 def _network_id(session: Session, ref: str) -> str:
