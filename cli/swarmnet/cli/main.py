@@ -47,6 +47,9 @@ _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
         "ps": _Lazy("swarmnet.cli.commands.ps:ps", "List the tasks of all services."),
         "logs": _Lazy("swarmnet.cli.commands.logs:logs", "Fetch the logs of several services."),
         "exec": _Lazy("swarmnet.cli.commands.execute:execute", "Execute a command in a running task."),
+        "port-forward": _Lazy(
+            "swarmnet.cli.commands.port_forward:port_forward", "Forward a local TCP port to a service."
+        ),
         "stats": _Lazy("swarmnet.cli.commands.stats:stats", "Display the resource usage of tasks."),
         "config": _Lazy("swarmnet.cli.commands.blobs:config", "Manage configs."),
         "secret": _Lazy("swarmnet.cli.commands.blobs:secret", "Manage secrets."),
@@ -104,7 +107,17 @@ _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
     },
 }
 _COMMANDS: Final = {name: lazy for section in _SECTIONS.values() for name, lazy in section.items()}
-_NEED_UNIX: Final = ("attach", "dashboard", "demo", "docker-api", "doctor", "exec", "lab", "systemd-units")
+_NEED_UNIX: Final = (
+    "attach",
+    "dashboard",
+    "demo",
+    "docker-api",
+    "doctor",
+    "exec",
+    "lab",
+    "port-forward",
+    "systemd-units",
+)
 _UNAVAILABLE: Final = _NEED_UNIX if sys.platform == "win32" else ()
 
 

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from google.protobuf.message import Message
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
+
+if TYPE_CHECKING:
+    from swarmnet.core.compat.features import Feature
 
 
 def asks_for_stateful(request: Message) -> bool:
@@ -22,8 +27,15 @@ def check_stateful_supported(cluster: types.Cluster) -> None:
     """Raise FailedPrecondition if the cluster version, which never falls, allows no stateful services."""
     from swarmnet.core.compat.features import Feature  # deferred for start-up time
 
-    if cluster.cluster_version < Feature.STATEFUL.since:
+    check_supported(cluster, Feature.STATEFUL)
+
+
+def check_supported(cluster: types.Cluster, feature: Feature) -> None:
+    """Raise FailedPrecondition if the cluster version is too low for the feature."""
+    from swarmnet.core.compat.version import format_version  # deferred for start-up time
+
+    if cluster.cluster_version < feature.since:
         raise FailedPrecondition(
-            f"{Feature.STATEFUL.summary} needs release 0.6.0 or later on every node",
+            f"{feature.summary} needs release {format_version(feature.since)}.0 or later on every node",
             hint="Run `swarmnet doctor` to find the older nodes, and upgrade or remove them.",
         )

@@ -142,6 +142,10 @@ EXECUTION_BYTES: Final = 1024 * 1024
 """The limit for each of a one-shot command's stdout and stderr."""
 MAX_EXEC_SESSIONS: Final = 32
 """Concurrent interactive exec sessions on one node."""
+MAX_FORWARDED_CONNECTIONS: Final = 64
+"""Concurrent connections of `port-forward` to one node."""
+FORWARD_WINDOW_BYTES: Final = 1024 * 1024
+"""Undelivered data in each direction of a forwarded connection. It is part of the API: see `Segment`."""
 MAX_ATTACHMENTS: Final = 1000
 """Standalone commands and containers that one worker may attach to networks."""
 MAX_ATTACHMENT_BYTES: Final = 16 * 1024 * 1024
@@ -152,7 +156,7 @@ CALLER_OPEN_CALLS: Final = 4 * PIPELINE_CALLS
 """Calls of one worker or read-only client that are running or queued."""
 CALLER_REQUEST_BYTES: Final = 2 * MAX_MESSAGE_BYTES
 """The total size of one worker's or read-only client's open requests."""
-WORKER_STREAMS: Final = 2 * MAX_EXEC_SESSIONS
+WORKER_STREAMS: Final = 2 * MAX_EXEC_SESSIONS + MAX_FORWARDED_CONNECTIONS
 READER_STREAMS: Final = 256
 """Open streams of one worker, and of one read-only client, at one manager."""
 MAX_NAME_LENGTH: Final = 63

@@ -17,6 +17,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.execution_pb2 import ExecSpec
 from swarmnet.core import abilities
 from swarmnet.core.compat.version import UNKNOWN
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -45,9 +46,10 @@ from swarmnet.worker.runtime import Datapath, Runtime, ShowNetworks
 from swarmnet.worker.session import node_queries
 from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.disk_watch import DiskWatch
-from swarmnet.worker.session.exec_sessions import ExecSessions
+from swarmnet.worker.session.exec_sessions import ExecSessions, Program
 from swarmnet.worker.session.hops import try_hops
 from swarmnet.worker.session.host_health import read_health
+from swarmnet.worker.session.port_forward import ForwardedConnection
 from swarmnet.worker.session.port_watch import PortWatch
 from swarmnet.worker.session.promotion import Promotion
 from swarmnet.worker.session.reachability import Reachability
@@ -159,9 +161,7 @@ class Membership:
             self._describe,
             pair_key.sign,
         )
-        self._exec_sessions = ExecSessions(
-            lambda: self.session.address, self._connect, self.executor.begin_exec
-        )
+        self._exec_sessions = ExecSessions(lambda: self.session.address, self._connect, self._start_program)
         self._disk = DiskWatch(config.state_dir, self._describe)
         self.ended: asyncio.Future[dispatcher.Removed] = asyncio.get_running_loop().create_future()
 
@@ -362,6 +362,11 @@ class Membership:
         )
         abilities.report(self.abilities.table, capabilities)
         return capabilities
+
+    async def _start_program(self, spec: ExecSpec) -> Program:
+        if spec.port and self.executor.is_alive(spec.ref):
+            return ForwardedConnection(self._datapath, spec)
+        return await self.executor.begin_exec(spec)  # refuses a task that is not alive
 
     async def _answer(self, question: dispatcher.Question) -> dispatcher.Answer:
         handlers = node_queries.QueryHandlers(

@@ -37,6 +37,7 @@ OUTDATED: Final = "outdated"
 copy of its state directory.
 """
 EXEC: Final = "exec"
+PORT_FORWARD: Final = "port-forward"
 CREDENTIALS_RENEW: Final = "credentials-renew"
 TASK_ASSIGNED: Final = "task assigned"
 _MANAGERS_REASONS: Final = frozenset(
@@ -164,6 +165,7 @@ _CAPACITIES: Final[Mapping[str, int]] = {
     "notices": KEPT_NOTICES,
     "accesses": KEPT_ACCESSES,
     "executions": KEPT_EXECUTIONS,
+    "connections": KEPT_EXECUTIONS,
     "others": KEPT_OTHER_EVENTS,
 }
 """The number of events kept per category. Separate limits stop a flood of refusals, node notices or exec
@@ -269,7 +271,7 @@ def _category_of(facts: Facts) -> str:
     if facts.type == types.EVENT_TYPE_NODE and facts.action in NOTICES:
         return "notices"
     if facts.type == types.EVENT_TYPE_SWARM:
-        return "executions" if facts.action == EXEC else "accesses"
+        return {EXEC: "executions", PORT_FORWARD: "connections"}.get(facts.action, "accesses")
     if facts.type != types.EVENT_TYPE_KEY:
         return "others"
     return "refusals" if facts.action == "refuse" else "keys"

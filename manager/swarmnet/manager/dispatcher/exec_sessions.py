@@ -6,20 +6,31 @@ back-pressure and nothing is buffered here.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 import grpc.aio
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.compat import wording
-from swarmnet.core.errors import Cause, FailedPrecondition, NotFound, NotSupportedHere, Unavailable
+from swarmnet.core.errors import (
+    Cause,
+    FailedPrecondition,
+    NotFound,
+    NotSupportedHere,
+    ResourceExhausted,
+    Unavailable,
+)
+from swarmnet.core.limits import MAX_NODE_QUERIES
 
 MessageT = TypeVar("MessageT", ExecInput, ExecOutput)
 _LAST: Final = frozenset({"exit_code", "error"})
+_CHECK_TASK: Final = "Run `swarmnet service ps` to check the task."
 
 
 class AskNodes(Protocol):
@@ -45,6 +56,7 @@ class ExecSessions:
     def __init__(self, ask: AskNodes, is_worker: Callable[[str], bool]) -> None:
         self._ask, self._is_worker = ask, is_worker
         self._open: dict[str, _Session] = {}
+        self._connecting: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def talk(
         self, node_id: str, spec: ExecSpec, inputs: AsyncIterator[ExecInput]
@@ -58,15 +70,7 @@ class ExecSessions:
         self._open[id_] = session
         try:
             question = dispatcher.Question(exec=dispatcher.ExecQuestion(session_id=id_, spec=spec))
-            answer = (await self._ask([node_id], question))[node_id]
-            cause = answer.cause or wording.answer_cause(answer.error)
-            if cause == Cause.UNKNOWN_QUESTION:
-                raise NotSupportedHere("the task's node runs swarmnet-worker 0.1.0")
-            if cause == Cause.OLDER_MANAGER:  # refers to the manager that the worker is connected to
-                message, _, hint = answer.error.partition("\n")
-                raise NotSupportedHere(message, hint=hint)
-            if answer.error:
-                raise FailedPrecondition(answer.error)
+            await (self._start_connection if spec.port else self._start_command)(node_id, question)
             if session.outputs is not None:
                 async for output in _until_closed(session.outputs):
                     if not self._is_worker(node_id):
@@ -78,8 +82,30 @@ class ExecSessions:
             del self._open[id_]
         raise Unavailable(
             "lost the connection to the task's node",
-            hint="The command may still be running. Run `swarmnet service ps` to check the task.",
+            hint=_CHECK_TASK if spec.port else f"The command may still be running. {_CHECK_TASK}",
         )
+
+    async def _start_command(self, node_id: str, question: dispatcher.Question) -> None:
+        answer = (await self._ask([node_id], question))[node_id]
+        cause = answer.cause or wording.answer_cause(answer.error)
+        if cause == Cause.UNKNOWN_QUESTION:
+            raise NotSupportedHere("the task's node runs swarmnet-worker 0.1.0")
+        if cause == Cause.OLDER_MANAGER:  # refers to the manager that the worker is connected to
+            message, _, hint = answer.error.partition("\n")
+            raise NotSupportedHere(message, hint=hint)
+        if answer.error:
+            raise FailedPrecondition(answer.error)
+
+    async def _start_connection(self, node_id: str, question: dispatcher.Question) -> None:
+        """Start a forwarded connection. It is safe to retry, so most failures are Unavailable."""
+        # Connection pools connect in bursts, which must leave room for the worker's other queries.
+        async with self._connecting.setdefault(node_id, asyncio.Semaphore(MAX_NODE_QUERIES // 2)):
+            answer = (await self._ask([node_id], question))[node_id]
+        message, _, hint = answer.error.partition("\n")
+        if answer.cause == Cause.SESSION_LIMIT:
+            raise ResourceExhausted(message, hint=hint)
+        if answer.error:
+            raise Unavailable(f"cannot connect through the task's node: {message}", hint=hint or _CHECK_TASK)
 
     async def serve(self, node_id: str, outputs: AsyncIterator[ExecOutput]) -> AsyncGenerator[ExecInput]:
         """Yield the operator's input to the worker that runs the program. Raise NotFound for any other

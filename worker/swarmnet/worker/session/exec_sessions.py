@@ -7,8 +7,9 @@ connection is full, the program blocks.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Any, Final, Protocol
 
 import grpc.aio
@@ -16,8 +17,8 @@ import grpc.aio
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
-from swarmnet.core.errors import ResourceExhausted, SwarmnetError, Unavailable
-from swarmnet.core.limits import MAX_EXEC_SESSIONS, NODE_QUERY_TIMEOUT_S
+from swarmnet.core.errors import Cause, ResourceExhausted, SwarmnetError, Unavailable
+from swarmnet.core.limits import MAX_EXEC_SESSIONS, MAX_FORWARDED_CONNECTIONS, NODE_QUERY_TIMEOUT_S
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.aio.streams import preserve_status
@@ -54,15 +55,10 @@ class ExecSessions:
     ) -> None:
         self._manager_address, self._connect, self._start = manager_address, connect, start
         self._jobs = Jobs()
-        self._open = 0
+        self._open: Counter[str] = Counter()
 
     async def begin(self, question: dispatcher.ExecQuestion) -> None:
         """Start a program and return once it is connected to the client. Raise SwarmnetError on failure."""
-        if self._open >= MAX_EXEC_SESSIONS:
-            raise ResourceExhausted(
-                f"the task's node already has {MAX_EXEC_SESSIONS} exec sessions",
-                hint="Wait until one has ended.",
-            )
         started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._jobs.start(self._run_session(question, started))
         await started
@@ -72,37 +68,42 @@ class ExecSessions:
         await self._jobs.cancel()
 
     async def _run_session(self, question: dispatcher.ExecQuestion, started: asyncio.Future[None]) -> None:
-        relay = None
         try:
-            relay = await self._serve(question, started)
-            await relay.wait_detached()
+            async with AsyncExitStack() as cleanup:
+                relay = await self._serve(question, started, cleanup)
+                await relay.wait_detached()
         except Exception as error:
             if started.done():
                 raise
             started.set_exception(error)
-        finally:
-            if relay is not None:
-                await relay.close()
 
-    async def _serve(self, question: dispatcher.ExecQuestion, started: asyncio.Future[None]) -> _Relay:
+    async def _serve(
+        self, question: dispatcher.ExecQuestion, started: asyncio.Future[None], cleanup: AsyncExitStack
+    ) -> _Relay:
         """Open the stream, start the program, and relay until it exits or the client disconnects."""
-        self._open += 1
+        kind, limit = (
+            ("forwarded connections", MAX_FORWARDED_CONNECTIONS)
+            if question.spec.port
+            else ("exec sessions", MAX_EXEC_SESSIONS)
+        )
+        if self._open[kind] >= limit:
+            raise ResourceExhausted(
+                f"the task's node already has {limit} {kind}", hint="Wait until one has ended."
+            ).with_details(cause=Cause.SESSION_LIMIT)
+        self._open[kind] += 1
         try:
             address = self._manager_address()
             async with self._connect(address) as channel:
                 call = preserve_status(dispatcher_pb2_grpc.DispatcherStub(channel).ServeExec())
                 await _join(call, question.session_id, address)
                 relay = _Relay(call, await self._start(question.spec))
+                cleanup.push_async_callback(relay.close)
                 if not started.done():
                     started.set_result(None)
-                try:
-                    await relay.run_attached(detach=question.spec.detach)
-                except BaseException:
-                    await relay.close()
-                    raise
+                await relay.run_attached(detach=question.spec.detach)
                 return relay
         finally:
-            self._open -= 1
+            self._open[kind] -= 1
 
 
 async def _join(call: Any, session_id: str, address: str) -> None:
@@ -150,8 +151,10 @@ class _Relay:
             await asyncio.wait((self._running,))
 
     async def close(self) -> None:
-        await cancel_and_wait(self._running)
-        await self._program.close()
+        try:
+            await cancel_and_wait(self._running)
+        finally:
+            await self._program.close()
 
     async def _send(self, output: ExecOutput) -> None:
         if self._has_reader:

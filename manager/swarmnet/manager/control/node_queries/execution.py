@@ -1,4 +1,4 @@
-"""RPCs that run a command inside a task, on the task's node."""
+"""RPCs that run a command inside a task or connect to its port, on the task's node."""
 
 from __future__ import annotations
 
@@ -11,12 +11,19 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, NotSupportedHere
+from swarmnet.core.compat.features import Feature
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, NotSupportedHere, Unavailable
+from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.tasks import is_running, is_wanted
+from swarmnet.core.store.events import PORT_FORWARD
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
+from swarmnet.manager.control.specs.releases import require_feature
 
 _SPEC_TIMEOUT_S: Final = 10.0
 _MAX_PROGRAM_NAME: Final = 64
+_MAX_PORT: Final = 65535
+_SHORT_ID_LENGTH: Final = 12
 
 
 class ExecutionHandlers(HandlerGroup):
@@ -31,6 +38,56 @@ class ExecutionHandlers(HandlerGroup):
         self, requests: AsyncIterator[ExecInput], context: object
     ) -> AsyncGenerator[ExecOutput]:
         spec = await _receive_spec(requests)
+        run = self._forward_port if spec.port or spec.check_only else self._run_command
+        async with aclosing(run(spec, requests)) as outputs:
+            async for output in outputs:
+                yield output
+
+    async def _forward_port(
+        self, spec: ExecSpec, requests: AsyncIterator[ExecInput]
+    ) -> AsyncGenerator[ExecOutput]:
+        plain = ExecSpec(ref=spec.ref, port=spec.port, check_only=spec.check_only)
+        if spec != plain or not 0 < spec.port <= _MAX_PORT:
+            raise InvalidArgument(
+                "invalid spec for port forwarding",
+                hint=f"Set a port from 1 to {_MAX_PORT}, without a command or its options.",
+            )
+        require_feature(self._store.state, Feature.PORT_FORWARD)
+        task = self._task_to_connect(spec.ref)
+        if spec.check_only:
+            yield ExecOutput(exit_code=0)
+            return
+        spec.ref = task.meta.id
+        subject = (task.meta.id, lookup.title(self._store.state, task))
+        await self._record_action(PORT_FORWARD, subject, port=str(spec.port))
+        async with aclosing(self._context.open_exec(task.node_id, spec, requests)) as outputs:
+            async for output in outputs:
+                yield output
+
+    def _task_to_connect(self, ref: str) -> types.Task:
+        """Find the first running task of a service or slot, or a task by ID. Raise Unavailable if none runs.
+
+        The choice is stable, because a program's connections may depend on each other.
+        """
+        state = self._store.state
+        if len(ref) < _SHORT_ID_LENGTH:  # once service "db" is removed, its name must not match some ID
+            ref = lookup.Exact(ref)
+        try:
+            service_id = lookup.service(state, ref).meta.id
+            tasks = list(filter(is_running, state.get_index(Placement).tasks_of(service_id).values()))
+        except NotFound:
+            tasks = lookup.running_tasks(state, ref)
+            if not tasks and not lookup.named_tasks(state, ref):
+                raise NotFound(
+                    f"no such service or running task: {ref}", hint="Run `swarmnet ps` to list tasks."
+                ).with_details(kind="service", ref=ref) from None
+        if not (tasks := list(filter(is_wanted, tasks))):
+            raise Unavailable(f"{ref} has no running task", hint="Run `swarmnet service ps` to see why.")
+        return min(tasks, key=lambda task: (task.slot, task.node_id, task.meta.id))
+
+    async def _run_command(
+        self, spec: ExecSpec, requests: AsyncIterator[ExecInput]
+    ) -> AsyncGenerator[ExecOutput]:
         if spec.detach and (spec.stdin or spec.tty):
             raise InvalidArgument(
                 "a detached command cannot have stdin or a TTY", hint="Unset detach, or stdin and tty."

@@ -6,9 +6,9 @@ Unlike /proc/net/tcp, the cost does not grow with the host's open connections.
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import closing
-from ipaddress import ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 from swarmnet.worker.network.netlink.netlink import AF_INET, AF_INET6, Netlink, address_text
@@ -34,7 +34,17 @@ def listeners(protocols: Collection[str]) -> frozenset[Listener]:
 
     Raise OSError if the kernel has no sock_diag.
     """
-    sockets = set()
+    return frozenset(Listener(kind, port, address.is_loopback) for kind, port, address in _sockets(protocols))
+
+
+def bound_addresses(port: int) -> list[str]:
+    """Return the addresses at which a TCP port listens, without wildcards. Raise OSError like `listeners`."""
+    return [
+        str(address) for _, own, address in _sockets(["tcp"]) if own == port and not address.is_unspecified
+    ]
+
+
+def _sockets(protocols: Collection[str]) -> Iterator[tuple[str, int, IPv4Address | IPv6Address]]:
     with closing(Netlink(_NETLINK_SOCK_DIAG)) as netlink:
         for protocol in protocols:
             number, states = _KINDS[protocol]
@@ -43,5 +53,4 @@ def listeners(protocols: Collection[str]) -> frozenset[Listener]:
                     _, port, other, own, _ = _ANSWER.unpack_from(body)
                     address = ip_address(address_text(own[:4] if family == AF_INET else own))
                     if not other:
-                        sockets.add(Listener(protocol, port, address.is_loopback))
-    return frozenset(sockets)
+                        yield protocol, port, address
