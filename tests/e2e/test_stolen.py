@@ -57,7 +57,7 @@ def rows() -> dict[str, tuple[str, ...]]:
     ]
     start = lines.index(list(HEAD)) + 2
     end = next(at for at in range(start, len(lines)) if len(lines[at]) != len(HEAD))
-    return {row[0]: tuple(row[1:]) for row in lines[start:end]}
+    return {item: tuple(row[1:]) for row in lines[start:end] for item in row[0].split("; ")}
 
 
 @dataclass(frozen=True)
