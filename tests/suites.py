@@ -75,6 +75,8 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_returning_address.py",  # explore, and unit/manager/orchestrator/test_address_handover.py
         "e2e/test_departures.py",  # unit/worker/test_departure.py, and explore
         "e2e/test_lab_power.py::test_swarm_returns_after_a_power_cut_and_a_shutdown",  # explore
+        # Its other tests, and unit/manager/control/test_image_updates.py
+        "e2e/test_image_updaters.py::test_exit_status_is_the_result_of_the_rollout",
         "e2e/test_patching.py",  # explore, and unit/manager/orchestrator/test_evictions.py
         "e2e/test_policy_adoption.py",  # explore, and test_policy_confirmation.py
         "e2e/test_policy_guide.py",  # the same
