@@ -13,6 +13,7 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swar
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import id_of_request, service_mark
 from swarmnet.core.schema import new_state
@@ -118,13 +119,13 @@ async def test_a_request_id_repeats_only_the_same_call(swarm: Store, rpc: str) -
 
 @pytest.mark.parametrize("rpc", CREATES)
 async def test_a_create_repeated_after_a_change_returns_its_first_result(swarm: Store, rpc: str) -> None:
-    created = {"options": {"policy": "learn"}} if rpc == "CreateNetwork" else {}
-    changed = {"spec": spec(env=["A=1"])} if rpc == "CreateService" else {}
-    first = await call(swarm, rpc, **created)
-    await call(swarm, rpc.replace("Create", "Update"), "", ref="new", **changed)
+    changes = {"CreateService": {"spec": spec(env=["A=1"])}, "CreateNetwork": {"policy": "learn"}}
+    first = await call(swarm, rpc)
+    local.set_version(swarm.state, CURRENT)
+    await call(swarm, rpc.replace("Create", "Update"), "", ref="new", **changes.get(rpc, {}))
     has_keyed_id = first.id != id_of_request(ID, b"")
     for leader in (swarm, next_leader(swarm, request_ids=not has_keyed_id)):
-        assert await call(leader, rpc, **created) == first
+        assert await call(leader, rpc) == first
 
 
 @pytest.mark.parametrize("rpc", ["CreateService", "UpdateService"])

@@ -60,7 +60,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 
     WAITING FOR lists the nodes that have not completed the current rotation step. A rotation continues
     without a node that misses `swarm update --key-rotation-deadline` or cannot set up the network. A warning
-    then gives the cause until the node has the key. Its tasks keep running.
+    then gives the cause until the node has the key. Replaceable tasks move to other nodes.
 
     \b
     Example:
