@@ -196,10 +196,10 @@ def cli(ctx: click.Context, host: str, context: str) -> None:
     """An encrypted overlay network for a fleet of Linux hosts.
 
     \b
-    To get started, on a manager:
-      swarmnet swarm init
+    To get started, on a host that runs swarmnet-manager and swarmnet-worker:
+      swarmnet swarm init --with-worker
       swarmnet network create --driver overlay --opt encrypted my-network
-      swarmnet service create --name web --replicas 3 --network my-network my-image
+      swarmnet service create --name web --replicas 3 --network my-network nginx
       swarmnet service ps web
 
     Commands go to this host's manager by default. To use remote managers, set SWARMNET_HOST, SWARMNET_CACERT,
