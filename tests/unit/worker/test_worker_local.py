@@ -483,6 +483,13 @@ async def test_active_worker_refuses_join_and_unattachable_networks(host: Host, 
             await first(stub.Attach(local_pb2.AttachRequest(network="net", image="host", command=["sh"])))
 
 
+async def test_attaching_a_process_is_refused_as_a_store_mode_command(host: Host) -> None:
+    async with host.up(), grpc.aio.insecure_channel(f"unix:{host.config.socket}") as channel:
+        text = "cannot attach a process to network net: `swarmnet attach` works only in store mode"
+        async with refused(SwarmScoped, text + ", and this worker has no cluster store"):
+            await local_pb2_grpc.EndpointsStub(channel).Connect(local_pb2.ConnectRequest(network="net"))
+
+
 async def test_control_api_is_refused_with_not_a_manager(host: Host) -> None:
     async with host.up(), grpc.aio.insecure_channel(f"unix:{host.config.socket}") as channel:
         stub = control_pb2_grpc.ControlStub(channel)

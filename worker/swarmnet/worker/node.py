@@ -267,7 +267,12 @@ class Worker:
 
     async def connect(self, request: local.ConnectRequest) -> NoReturn:
         """Raise SwarmScoped: an existing process cannot join a swarm network."""
-        raise SwarmScoped.of_network(request.network, "IMAGE COMMAND...")
+        raise SwarmScoped(
+            f"cannot attach a process to network {request.network}: `swarmnet attach` works only in store "
+            "mode, and this worker has no cluster store",
+            hint="On a swarm's attachable network, start a command with `swarmnet run`, or attach a network "
+            "namespace with the CNI plugin swarmnet-cni: see docs/runtimes.md.",
+        )
 
     async def disconnect(self, request: local.DisconnectRequest) -> NoReturn:
         raise _no_store_error()
