@@ -31,7 +31,7 @@ from swarmnet.client.failures import (
     unreachable,
 )
 from swarmnet.client.nearest import rotate_to_reachable
-from swarmnet.client.old_managers import asks_for_stateful, check_stateful_supported
+from swarmnet.client.old_managers import check_supported, needed_feature
 from swarmnet.client.tries import (
     TIMEOUT_S,
     TRANSIENT,
@@ -124,8 +124,8 @@ class BlockingClient(Control):
         ends_at = time.monotonic() + (
             self._timeout_s + requested_wait_s(request) if timeout_s is None else bounded(timeout_s)
         )
-        if asks_for_stateful(request):
-            check_stateful_supported(self.GetCluster(control.GetClusterRequest(), timeout_s).cluster)
+        if feature := needed_feature(request):
+            check_supported(self.GetCluster(control.GetClusterRequest(), timeout_s).cluster, feature)
         if not rpc.in_pages:
             return rpc.answer.FromString(self._call_with_retries(RetryState(rpc, request, ends_at)))
         pages, whole = Pages(rpc, request), None

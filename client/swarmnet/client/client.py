@@ -25,7 +25,7 @@ from swarmnet.client.convergence import SCHEDULING_S, Convergence
 from swarmnet.client.failures import Closed, NotSent, translate_error
 from swarmnet.client.managers import Identity, Managers
 from swarmnet.client.mirror import Mirror
-from swarmnet.client.old_managers import asks_for_stateful, check_stateful_supported
+from swarmnet.client.old_managers import check_supported, needed_feature
 from swarmnet.client.pipe import Pipe
 from swarmnet.client.tries import (
     TIMEOUT_S,
@@ -74,8 +74,8 @@ class Client(Control):
         ends_at = now() + (
             self._timeout_s + requested_wait_s(request) if timeout_s is None else bounded(timeout_s)
         )
-        if asks_for_stateful(request):
-            check_stateful_supported((await self.GetCluster(control.GetClusterRequest(), timeout_s)).cluster)
+        if feature := needed_feature(request):
+            check_supported((await self.GetCluster(control.GetClusterRequest(), timeout_s)).cluster, feature)
         if not rpc.in_pages:
             return rpc.answer.FromString(await self._call_with_retries(RetryState(rpc, request, ends_at)))
         pages, whole = Pages(rpc, request), None

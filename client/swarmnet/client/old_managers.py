@@ -14,20 +14,19 @@ if TYPE_CHECKING:
     from swarmnet.core.compat.features import Feature
 
 
-def asks_for_stateful(request: Message) -> bool:
-    """Report whether the request has a stateful service, which 0.5.0 would run like any other."""
+def needed_feature(request: Message) -> Feature | None:
+    """Return a feature that the request's services use, and that 0.5.0 would accept but ignore."""
+    specs = []
     if isinstance(request, (control.CreateServiceRequest, control.UpdateServiceRequest)):
-        return request.spec.stateful
-    return isinstance(request, control.CheckChangesRequest) and any(
-        each.create_service.spec.stateful or each.update_service.spec.stateful for each in request.changes
-    )
+        specs = [request.spec]
+    elif isinstance(request, control.CheckChangesRequest):
+        specs = [spec for e in request.changes for spec in (e.create_service.spec, e.update_service.spec)]
+    for spec in specs:
+        if spec.stateful or spec.addresses:
+            from swarmnet.core.compat.features import Feature  # deferred for start-up time
 
-
-def check_stateful_supported(cluster: types.Cluster) -> None:
-    """Raise FailedPrecondition if the cluster version, which never falls, allows no stateful services."""
-    from swarmnet.core.compat.features import Feature  # deferred for start-up time
-
-    check_supported(cluster, Feature.STATEFUL)
+            return Feature.STATEFUL if spec.stateful else Feature.FIXED_ADDRESSES
+    return None
 
 
 def check_supported(cluster: types.Cluster, feature: Feature) -> None:

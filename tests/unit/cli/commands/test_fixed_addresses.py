@@ -133,8 +133,8 @@ def test_stacks_automatic_addresses_avoid_its_fixed_ones(host, swarm):
     wanted = {"a": None, "b": "10.9.0.3", "c": "10.9.0.2"}
     assert deploy(host, **wanted).err == ""
     assert {name: shown(host, f"app_{name}") for name in wanted} == wanted
-    before = swarm.state.all(types.Service)
-    assert (deploy(host, **wanted).err, swarm.state.all(types.Service)) == ("", before)
+    before = list(swarm.state.all(types.Service))
+    assert (deploy(host, **wanted).err, list(swarm.state.all(types.Service))) == ("", before)
 
 
 @pytest.mark.parametrize(
