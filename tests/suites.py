@@ -40,7 +40,8 @@ _COMPILED_RAFT: Final = """
 _SMOKES: Final = "bench/test_smoke.py::test_smoke_run_prints_all_figures_and_judges_none"
 _NIGHTLY_FAULTS: Final = "chaos/test_chaos.py drills soak/test_soak.py"  # explore, and the Raft simulation
 _HOST_PROGRAMS: Final = "e2e/test_real_host_programs.py"  # unit/cli/doctor/test_other_firewalls.py
-_E2E: Final = f"e2e -{_HOST_PROGRAMS}"
+_WIREGUARD: Final = "e2e/test_wireguard_guide.py"  # the same, and kernel/test_egress.py
+_E2E: Final = f"e2e -{_HOST_PROGRAMS} -{_WIREGUARD}"
 _NIGHTLY_ESP: Final = " ".join(
     (
         "e2e/test_encrypting.py",  # kernel/test_live_changes.py, and explore
@@ -154,6 +155,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("nightly-e2e", _NIGHTLY_E2E),
             # firewalld needs inet nftables, which user-mode-linux lacks.
             Part("nightly-firewalls-esp", _HOST_PROGRAMS, "kernel", lab_kernel="qemu"),
+            Part("nightly-wireguard", _WIREGUARD, "kernel", lab_kernel="qemu"),
             Part("nightly-firewalls", _HOST_PROGRAMS, "-kernel"),
             Part("nightly-consul", "kv", options="-k consul"),  # the real one; test-extended has a double
             Part("nightly-faults", _NIGHTLY_FAULTS),

@@ -30,7 +30,9 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.core.network.firewall.egress import egress_rules
 from swarmnet.worker.network.datapath.datapath import Datapath
+from swarmnet.worker.network.firewall.firewall import Nftables
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
@@ -161,6 +163,29 @@ def test_enabling_egress_does_not_make_the_host_a_router(hosts: tuple[Host, Host
         assert far.recv(100) == b"through w1"
     one.run(one.datapath.remove_all())
     assert one.here(lambda: Path("/proc/sys/net/ipv4/ip_forward").read_text()) == "0\n"
+
+
+@pytest.mark.parametrize("where", ["-I", "-A"])
+def test_hosts_own_rule_relays_within_one_link(lab: Lab, where: str) -> None:
+    """A VPN server relays beside a worker that used to lack iptables, and after that worker has left."""
+    one, two, outside = lab.host("w1"), lab.bare("y"), lab.bare("x")
+    run(outside, "ip", "route", "add", f"{two.address}/32", "via", one.address)
+    for each in ("eth0.forwarding=1", "eth0.send_redirects=0", "all.send_redirects=0"):
+        run(one, "sysctl", f"net.ipv4.conf.{each}")
+    one.run(Nftables(egress_rules(["172.18.0.0/16"], ["eth0"])).install())
+    one.restart()
+    one.apply(with_egress(one))
+    with server(two) as far, outside.udp() as near:
+        near.sendto(b"not allowed yet", (two.address, TASK_PORT))
+        assert silent(far)
+        run(one, iptables(one), where, "FORWARD", "-i", "eth0", "-o", "eth0", "-j", "ACCEPT")
+        one.restart()
+        one.apply(with_egress(one))
+        near.sendto(b"beside the worker", (two.address, TASK_PORT))
+        assert far.recv(100) == b"beside the worker"
+        one.run(one.datapath.remove_all())
+        near.sendto(b"without it", (two.address, TASK_PORT))
+        assert far.recv(100) == b"without it"
 
 
 def test_egress_survives_a_restart_and_is_repaired_after_manual_changes(

@@ -120,7 +120,7 @@ REVIEWED: Final = {
     ): "`node rm` of a worker that is up.",
     (
         "manager/dispatcher/registration.py",
-        "{}, or remove the other node",
+        "remove the other node",
     ): "Two workers have one address, directly or behind NAT.",
     ("manager/dispatcher/admission.py", "another host has the identity"): "A worker was cloned.",
     ("manager/dispatcher/admission.py", "If this host is a copy"): "Two processes have one worker's key.",

@@ -8,7 +8,9 @@ that UDP and the forwarding, but it cannot override another nftables table.
 from __future__ import annotations
 
 import json
+import shlex
 import subprocess
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
@@ -18,6 +20,7 @@ from swarmnet.cli.doctor.findings import Finding, State
 from swarmnet.cli.doctor.rulesets import BaseChain, Packet, iptables_chains, nftables_chains
 from swarmnet.core import limits
 from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.core.network.firewall.egress import EGRESS_TABLE
 
 
 class Host(NamedTuple):
@@ -120,6 +123,41 @@ def findings(host: Host) -> Iterator[Finding]:
                 if host.fallback and any(each.name == _ESP for each in needs):
                     message += ": ESP falls back to UDP, except with --data-path-encap none"
                 yield Finding("firewall", message, state, _fix(chain, needs))
+    yield from _relay_findings(host.ip_version)
+
+
+def _relay_findings(ip_version: int) -> Iterator[Finding]:
+    """Yield a hint for each chain that separates this host's WireGuard peers. A full mesh needs no relay."""
+    peers = Counter(read_listing("wg", "show", "all", "peers").split()[::2])
+    for link in (name for name, count in peers.items() if count > 1):
+        packet = Packet("udp", limits.GOSSIP_PORT, link=link, out_link=link)
+        for chain in _chains(ip_version, EGRESS_TABLE):
+            if chain.hook == "forward" and chain.drops(packet):
+                message = f"{_place(chain)} drops traffic between the WireGuard peers of {link}"
+                if _has_workers_drop(chain, link):
+                    message += f": the worker's rule {EGRESS_TABLE} keeps forwarding off, as it was before"
+                fix = f"If nodes reach each other through this host, {_relay_fix(chain, link)}"
+                yield Finding("firewall", message, fix=f"{fix}: see docs/underlay.md#wireguard.")
+
+
+def _has_workers_drop(chain: BaseChain, link: str) -> bool:
+    if chain.command == "nft":
+        return chain.table == EGRESS_TABLE
+    rules = read_listing(f"{chain.command}-save").splitlines()
+    return any(f"-i {link} -o {link} " in each and EGRESS_TABLE in each for each in rules)
+
+
+def _relay_fix(chain: BaseChain, link: str) -> str:
+    if chain.table == EGRESS_TABLE:
+        return "install iptables, accept that traffic there, and restart swarmnet-worker"
+    if chain.command == "nft":
+        return "accept that traffic in this firewall"
+    accept = shlex.join([chain.command, "-I", chain.name, "-i", link, "-o", link, "-j", "ACCEPT"])
+    return f"run `{accept}` now and at each boot"
+
+
+def _place(chain: BaseChain) -> str:
+    return f"table {chain.family} {chain.table}" if chain.command == "nft" else chain.command
 
 
 def _state(need: _Need, host: Host) -> State:
@@ -131,10 +169,9 @@ def _state(need: _Need, host: Host) -> State:
 
 
 def _message(chain: BaseChain, needs: Iterable[_Need], state: State) -> str:
-    where = f"table {chain.family} {chain.table}" if chain.command == "nft" else chain.command
     listed = ", ".join(f"{each.name} ({each.purpose})" for each in needs)
     unneeded = ", which this host does not need now" if state == "ok" else ""
-    return f"{where} drops {_DIRECTIONS[chain.hook]} {listed}{unneeded}"
+    return f"{_place(chain)} drops {_DIRECTIONS[chain.hook]} {listed}{unneeded}"
 
 
 def _fix(chain: BaseChain, needs: Sequence[_Need]) -> str:
@@ -166,10 +203,10 @@ def _firewalld_commands(needs: Iterable[_Need]) -> Iterator[str]:
     yield "firewall-cmd --reload"
 
 
-def _chains(ip_version: int) -> Iterator[BaseChain]:
+def _chains(ip_version: int, own_table: str = "") -> Iterator[BaseChain]:
     family, iptables = ("ip6", "ip6tables") if ip_version == 6 else ("ip", "iptables")
     if listed := read_listing("nft", "-j", "list", "ruleset"):
-        chains = nftables_chains(json.loads(listed)["nftables"])
+        chains = nftables_chains(json.loads(listed)["nftables"], own_table)
         yield from (each for each in chains if each.family in ("inet", family))
     for command in (f"{iptables}-nft", f"{iptables}-legacy"):
         yield from iptables_chains(command, read_listing(f"{command}-save"))

@@ -22,12 +22,13 @@ _IPTABLES_HOOKS: Final = ("INPUT", "OUTPUT", "FORWARD")
 
 
 class Packet(NamedTuple):
-    """The first packet of a flow. `link` is its input interface. An empty `protocol` or `link` is unknown."""
+    """The first packet of a flow. `link` is its input interface. An empty protocol or link is unknown."""
 
     protocol: str = ""
     port: int = 0
     in_ipsec: bool = False
     link: str = ""
+    out_link: str = ""
 
 
 Condition: TypeAlias = Callable[[Packet], bool | None]
@@ -86,8 +87,8 @@ def _test(field: str, values: Sequence[Any], packet: Packet, *, negated: bool = 
         found = "new" in values
     elif field == "ipsec":
         found = packet.in_ipsec in values
-    elif field == "iif" and packet.link:
-        found = any(fnmatchcase(packet.link, str(each)) for each in values)
+    elif link := {"iif": packet.link, "oif": packet.out_link}.get(field):
+        found = any(fnmatchcase(link.lower(), str(each).lower().replace("+", "*")) for each in values)
     elif field in ("iif", "oif") and all(each in _NOT_UNDERLAY for each in values):
         found = False
     return found if found is None else found != negated
@@ -109,11 +110,11 @@ _NFT_FIELDS: Final = {
 _NFT_TRANSPORTS: Final = ("tcp", "udp", "esp", "ah", "icmp", "icmpv6", "igmp", "sctp", "dccp", "udplite")
 
 
-def nftables_chains(ruleset: Sequence[Mapping[str, Any]]) -> Iterator[BaseChain]:
-    """Yield the filter chains of `nft -j list ruleset`, except swarmnet's and those of iptables-nft."""
+def nftables_chains(ruleset: Sequence[Mapping[str, Any]], own_table: str = "") -> Iterator[BaseChain]:
+    """Yield the filter chains of `nft -j list ruleset`: not iptables-nft's, and of ours only `own_table`."""
     tables: dict[tuple[str, str], dict[str, list[Any]]] = defaultdict(lambda: defaultdict(list))
     for kind, fields in (item for entry in ruleset for item in entry.items()):
-        if "table" in fields and not fields["table"].startswith("swarmnet"):
+        if "table" in fields and (fields["table"] == own_table or not fields["table"].startswith("swarmnet")):
             tables[fields["family"], fields["table"]][kind].append(fields)
     for (family, table), objects in tables.items():
         sets = {f"@{each['name']}": each.get("elem", []) for each in (*objects["set"], *objects["map"])}

@@ -12,9 +12,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.host_routes import reported_routes
 
-_NO_RELAYS: Final = (
-    "If the router cannot forward ports, use a VPN: relays and hole punching are not supported."
-)
+USE_VPN: Final = "connect the hosts by a VPN: see docs/underlay.md#wireguard"
+_NO_RELAYS: Final = f"If the router cannot forward ports, {USE_VPN}."
 
 
 class NatCause(NamedTuple):
@@ -73,7 +72,7 @@ class NatCauses:
             return NatCause(
                 reason,
                 f"{' and '.join(sharing[:3])} share the address {public}, and several workers behind one "
-                "address are not supported. Give each its own public address, or use a VPN.",
+                f"address are not supported. Give each its own public address, or {USE_VPN}.",
             )
         return NatCause(
             reason,

@@ -23,7 +23,7 @@ from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.ids import check_name
 from swarmnet.core.network.gossip.wire_ids import Malformed, check_address
 from swarmnet.core.network.keys.pair_key import check_public, check_signing_key
-from swarmnet.core.network.nat_causes import seen_public_address
+from swarmnet.core.network.nat_causes import USE_VPN, seen_public_address
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text import hostport
 from swarmnet.manager.cluster.cluster_version import guard_admission
@@ -33,8 +33,6 @@ from swarmnet.manager.dispatcher.liveness import Changes
 
 _LONGEST_HOSTNAME: Final = 253
 _LARGEST_HELLO_BYTES: Final = 64 * 1024
-_SHARED: Final = "Give this worker an address of its own with --data-path-addr"
-_SHARED_NAT: Final = "Several workers behind one NAT address are not supported. Use a VPN"
 
 
 class DataPathAddresses:
@@ -52,8 +50,8 @@ class DataPathAddresses:
         """The addresses claimed in `_transaction`, which may register many nodes."""
         self._read(node.meta.id for node in state.all(types.Node))
 
-    def claim(self, transaction: Transaction, node_id: str, address: str) -> None:
-        """Reserve the data path address for the node.
+    def claim(self, transaction: Transaction, node_id: str, hello: dispatcher.Hello, source: str) -> None:
+        """Reserve the data path address for the node, whose session comes from `source`.
 
         Raise AlreadyExists if another node has it, and InvalidArgument if another node uses the other IP
         version.
@@ -61,11 +59,12 @@ class DataPathAddresses:
         self.catch_up()
         if transaction is not self._transaction:
             self._transaction, self._claimed = transaction, {}
-        wanted = ip_address(address).packed
+        wanted = ip_address(hello.data_path_address).packed
         for other_id in self._candidates(wanted):
             other = self._claimed.get(other_id, self._of.get(other_id))
             if other_id != node_id and other is not None and (other == wanted or len(other) != len(wanted)):
-                raise self._refusal(address, other_id, taken=other == wanted)
+                holder = transaction.peek(types.Node, other_id) or types.Node()
+                raise self._refusal(hello, source, holder, taken=other == wanted)
         self._claimed[node_id] = wanted
 
     def _candidates(self, wanted: bytes) -> Iterator[str]:
@@ -73,13 +72,14 @@ class DataPathAddresses:
         others = (ids for length, ids in self._with_length.items() if length != len(wanted))
         return chain(self._claimed, self._at.get(wanted, ()), *others)
 
-    def _refusal(self, address: str, other_id: str, *, taken: bool) -> SwarmnetError:
-        other = self._state.get(types.Node, other_id) or types.Node()
+    def _refusal(
+        self, hello: dispatcher.Hello, source: str, other: types.Node, *, taken: bool
+    ) -> SwarmnetError:
+        address, other_id = hello.data_path_address, other.meta.id
         if taken:
             return AlreadyExists(
                 f"data path address {address} is already used by node {other.hostname} ({other_id})",
-                hint=f"{_SHARED_NAT if other.data_path_translated else _SHARED}, or remove the other "
-                f"node: `swarmnet node rm --force {other_id}`.",
+                hint=_shared_address_hint(other, _nat_address(hello, source)),
             )
         return InvalidArgument(
             f"data path address {address} is of another IP version than {other.data_path_address} "
@@ -110,6 +110,20 @@ class DataPathAddresses:
                 self._of[node_id] = now
                 self._at.setdefault(now, set()).add(node_id)
                 self._with_length[len(now)][node_id] = None
+
+
+def _shared_address_hint(holder: types.Node, nat_address: str | None) -> str:
+    """Return the remedy for a worker that has the data path address of `holder`."""
+    remove = f"remove the other node: `swarmnet node rm --force {holder.meta.id}`"
+    if holder.data_path_translated:
+        return f"Several workers behind one NAT address are not supported. Either {USE_VPN}, or {remove}."
+    if nat_address not in (None, holder.nat_address):
+        own, other = (each or holder.data_path_address for each in (nat_address, holder.nat_address))
+        return (
+            f"NAT separates the two: this worker connects from {own}, and {holder.hostname} from {other}. "
+            f"Forward ports and advertise public addresses (docs/underlay.md#home-routers), or {USE_VPN}."
+        )
+    return f"Give this worker an address of its own with --data-path-addr, or {remove}."
 
 
 def _address_of(node: types.Node) -> bytes | None:
@@ -172,7 +186,7 @@ def register(
     changed.data_path_address = hello.data_path_address
     changed.data_path_udp = hello.data_path_udp
     changed.data_path_translated = hello.data_path_translated
-    changed.nat_address = _nat_address(hello, source)
+    changed.nat_address = _nat_address(hello, source) or ""
     if gets_first_key(node, hello):
         keep_unpaired(transaction, node_id)
     changed.pair_key = hello.pair_key
@@ -198,7 +212,7 @@ def apply_public_address(hello: dispatcher.Hello, source: str) -> str:
         types.Node(
             data_path_address=hello.data_path_address,
             data_path_translated=hello.data_path_translated,
-            nat_address=_nat_address(hello, source),
+            nat_address=_nat_address(hello, source) or "",
             capabilities=types.NodeCapabilities(routes=hello.capabilities.routes),
         )
     )
@@ -210,14 +224,14 @@ def apply_public_address(hello: dispatcher.Hello, source: str) -> str:
     return public
 
 
-def _nat_address(hello: dispatcher.Hello, source: str) -> str:
-    """Return the address that a worker's session comes from, if its host is known not to have it."""
+def _nat_address(hello: dispatcher.Hello, source: str) -> str | None:
+    """Return the address that a worker's session comes from: "" if its host has it, and None if unknown."""
     if not hello.host_addresses:
-        return ""
+        return None
     try:
         address = ip_address(unquote(source).strip("[]"))
     except ValueError:
-        return ""
+        return None
     address = getattr(address, "ipv4_mapped", None) or address
     return "" if address.is_loopback or str(address) in hello.host_addresses else str(address)
 

@@ -232,7 +232,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             node = transaction.get(types.Node, node_id)
             if node is not None and node.role == types.ROLE_WORKER:
                 check_key(transaction, caller)  # again: the hello may have waited
-                self._addresses.claim(transaction, node_id, hello.data_path_address)
+                self._addresses.claim(transaction, node_id, hello, source)
             if put_back:
                 # Networks beyond the first command's rotate when the worker reports their keys as exhausted.
                 now = seconds(self._store.now())

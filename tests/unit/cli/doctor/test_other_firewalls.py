@@ -12,6 +12,8 @@ import pytest
 from swarmnet.cli.doctor import other_firewalls
 from swarmnet.cli.doctor.other_firewalls import Host, findings
 from swarmnet.cli.lab import profiles
+from swarmnet.core.network.firewall import iptables, nftables
+from swarmnet.core.network.firewall.egress import egress_rules
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 pytestmark = pytest.mark.extended
@@ -157,3 +159,30 @@ def test_dropped_esp_is_a_hint_while_the_fallback_can_pass() -> None:
     assert (closed(host), closed(host, "ok")) == (set(), {ESP})
     load(table("udp dport 4500 drop", family="ip"))
     assert closed(host) == {ESP}
+
+
+@pytest.mark.parametrize("owner", ["docker", "ufw", "worker", "worker without iptables"])
+def test_rule_that_separates_wireguard_peers_is_named(owner, tmp_path, monkeypatch):
+    def hints(peers):
+        (tmp_path / "wg").write_text("#!/bin/sh\n" + "echo 'wg0\tKEY'\n" * peers)
+        (tmp_path / "wg").chmod(0o755)
+        return [each for each in findings(BOTH) if "WireGuard" in each.message]
+
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    assert not hints(2)
+    own = egress_rules(["172.18.0.0/16"], ["eth0", "wg0"])
+    if owner == "worker without iptables":
+        load(nftables.table(own))
+    elif owner == "worker":
+        lines = "".join(f"-A {each.text}\n" for each in iptables.render_set(own, 4) if "wg0" in each.text)
+        load(f"*filter\n{lines}COMMIT\n", "iptables-restore")
+    else:
+        load((RULES / f"{owner}.iptables").read_text(), "iptables-restore")
+    assert not hints(1)
+    (hint,) = hints(2)
+    assert ("rule swarmnet-egress" in hint.message) == owner.startswith("worker")
+    if owner == "worker without iptables":
+        assert "install iptables" in hint.fix
+    else:
+        load("", hint.fix.split("`")[1])
+        assert not hints(2)

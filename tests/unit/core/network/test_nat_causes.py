@@ -41,7 +41,7 @@ def test_a_private_address_behind_nat_is_named_from_both_ends(ends, name, lost):
     for each in found:
         assert f"{name} is behind NAT at 203.0.113.7" in each.message
         assert f"on {name} with `--advertise-addr 203.0.113.7`" in each.fix
-        assert "relays and hole punching are not supported" in each.fix
+        assert "docs/underlay.md#wireguard" in each.fix
         assert (each.state, "firewall" in each.fix) == ("problem", False)
 
 
@@ -61,6 +61,7 @@ def test_a_second_worker_behind_one_address_is_reported_as_unsupported():
     (found,) = advice(CLOUD, HIDDEN, GOSSIP, others=[node("first", PUBLIC)])
     assert found.fix.startswith("first and sender share the address 203.0.113.7")
     assert "not supported" in found.fix
+    assert "docs/underlay.md#wireguard" in found.fix
 
 
 @pytest.mark.parametrize(

@@ -75,3 +75,24 @@ async def test_a_follower_returns_although_another_worker_has_its_old_address(be
     await bench.worker(2, data_path_address=OLD).until(bool)
     await connect(NEW).until(bool)
     assert bench.node(1).data_path_address == NEW
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_nat"),
+    [(OLD, NEW, True), (PRIVATE, NEW, True), (OLD, PRIVATE, True), (OLD, OLD, False), (OLD, "", False)],
+)
+async def test_equal_private_addresses_in_two_homes_are_blamed_on_nat(
+    bench, monkeypatch, first, second, is_nat
+):
+    def connect(number, source):
+        monkeypatch.setattr(LOCAL_PEER, "peer", lambda: f"ip:{source}:40000")
+        return bench.worker(number, data_path_address=PRIVATE, host_addresses=[PRIVATE])
+
+    await connect(1, first).until(bool)
+    with pytest.raises(AlreadyExists):
+        await connect(2, second).ended()
+    await bench.until(lambda: bench.node(2).refused)
+    message = bench.node(2).message
+    assert (f"connects from {second}, and w1 from {first}" in message) == is_nat
+    assert ("docs/underlay.md#wireguard" in message) == is_nat
+    assert ("node rm" in message) != is_nat

@@ -10,6 +10,7 @@ because the client of a published port may use them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import product
 from typing import Final
 
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
@@ -27,6 +28,7 @@ METADATA: Final = (
 """Cloud metadata services. IPv4: link-local, Alibaba, Azure, Oracle. IPv6: Amazon, Google, Oracle, Alibaba,
 Scaleway, Akamai."""
 
+EGRESS_TABLE: Final = "swarmnet-egress"
 CONTAINER_TABLE: Final = "swarmnet-restricted"
 
 _INPUT, _FORWARD = Chain("input"), Chain("forward")
@@ -105,7 +107,8 @@ def egress_rules(
     """Return the rules that masquerade egress traffic from `subnets`, IPv4 first.
 
     Egress turns on IP forwarding. The rules keep it off between the `non_forwarding` links, except for
-    connections that the host itself translates, as kube-proxy does.
+    connections that the host itself translates, as kube-proxy does. Within one link, the host's own iptables
+    rules decide first, so that a VPN server can relay between its peers.
 
     In iptables they also accept egress traffic, which a firewall such as docker's would otherwise drop by
     policy, and so must repeat the isolation rules. Other programs' explicit drops still apply.
@@ -116,14 +119,17 @@ def egress_rules(
         *_restrict_except(requests, open_ranges(subnets), opened),
         _NO_UNSOLICITED,
         Rule(_FORWARD, "accept", out_link=EGRESS),
-        Rule(_FORWARD, "accept", in_link=EGRESS, last=True),
     )
     rules = [each._replace(only="iptables") for each in in_iptables]
     if links := tuple(non_forwarding):
-        rules.append(Rule(_FORWARD, "drop", in_link=links, out_link=links, state=Not("dnat")))
+        drop = Rule(_FORWARD, "drop", in_link=links, out_link=links, state=Not("dnat"), only="nftables")
+        rules.append(drop)
+        for one, other in product(links, links):
+            rules.append(drop._replace(in_link=one, out_link=other, last=one == other, only="iptables"))
+    rules.append(Rule(_FORWARD, "accept", in_link=EGRESS, last=True, only="iptables"))
     nat = Chain("postrouting", "nat", SRCNAT)
     rules += (Rule(nat, "masquerade", source=each, out_link=Not(EGRESS)) for each in subnets)
-    return RuleSet("swarmnet-egress", tuple(rules), keep_table=True)
+    return RuleSet(EGRESS_TABLE, tuple(rules), keep_table=True)
 
 
 def container_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) -> RuleSet:

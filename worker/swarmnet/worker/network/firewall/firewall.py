@@ -242,13 +242,14 @@ def _reachable(chain: str, rules: Iterable[str]) -> list[str]:
 
 
 def _is_last(rule: str, present: Sequence[str]) -> bool:
-    """Report whether no catch-all DROP or REJECT precedes an iptables rule, and only ACCEPTs follow it.
+    """Report whether no catch-all DROP or REJECT precedes an iptables rule, and it overrules no later one.
 
-    A firewall that is enabled later appends its rules, and its drops must still apply.
+    A firewall that is enabled later appends its rules, and their verdicts must still apply.
     """
     reachable = _reachable(_chain(rule), present)
+    verdict = rule[rule.rindex(" -j ") :]
     return rule in reachable and all(
-        each.endswith("-j ACCEPT") for each in reachable[reachable.index(rule) :]
+        each.endswith(verdict) or _ANY_TAG in each for each in reachable[reachable.index(rule) :]
     )
 
 

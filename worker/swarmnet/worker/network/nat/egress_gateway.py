@@ -181,6 +181,9 @@ class EgressGateway:
                 await self._isolate(subnets, port, beside)
                 rules = self.trimmed(egress_rules(subnets, host.non_forwarding, port, opened))
                 self.firewall = await firewall.update(self.firewall, rules, beside)
+                if is_new and isinstance(self.firewall, firewall.Iptables):
+                    with suppress(OSError, firewall.CommandFailed):  # left from before iptables was installed
+                        await firewall.Nftables(rules).remove()
                 if is_new:
                     await self._route_replies(subnets)
                     await self._install_quotas(subnets)

@@ -27,6 +27,8 @@ _LINK_LOCAL: Final = "fe80::1/64"
 """Without a link-local address, the kernel resolves no neighbours for forwarded packets."""
 _OUTSIDE: Final = "198.51.100.1"
 """An address that only a default route matches (RFC 5737). Nothing is sent to it."""
+_RELAYING: Final = ".relaying"
+"""The suffix of the list of links whose own forwarding was on. A change of ip_forward overwrites that."""
 
 
 def build(underlay: Netlink, wanted: Gateway) -> None:
@@ -64,8 +66,9 @@ def non_forwarding_links(underlay: Netlink, memory: Path) -> tuple[str, ...]:
     if _FORWARD[4].read_text().strip() == "0":
         addressed = {each.index for each in rt.list_addresses(underlay)}
         links = rt.list_links(underlay).values()
-        names = (each.name for each in links if each.index in addressed and each.name not in ("lo", EGRESS))
+        names = [each.name for each in links if each.index in addressed and each.name not in ("lo", EGRESS)]
         memory.parent.mkdir(parents=True, exist_ok=True)
+        memory.with_suffix(_RELAYING).write_text("\n".join(filter(_forwards, names)))
         memory.write_text("\n".join(sorted(names)))
     return tuple(memory.read_text().split()) if memory.exists() else ()
 
@@ -73,10 +76,25 @@ def non_forwarding_links(underlay: Netlink, memory: Path) -> tuple[str, ...]:
 def stop_forwarding(underlay: Netlink, memory: Path) -> None:
     """Turn IP forwarding off if swarmnet turned it on, unless interfaces added since may depend on it."""
     if memory.exists():
+        relaying = memory.with_suffix(_RELAYING)
         if rt.list_links(underlay).keys() <= {"lo", *memory.read_text().split()}:
             for each in filter(Path.exists, _FORWARD.values()):
                 each.write_text("0")
+            for name in relaying.read_text().split() if relaying.exists() else ():
+                with suppress(FileNotFoundError):
+                    _link_forwarding(name).write_text("1")
         memory.unlink()
+        relaying.unlink(missing_ok=True)
+
+
+def _link_forwarding(name: str) -> Path:
+    return _SYSCTL / "ipv4/conf" / name / "forwarding"
+
+
+def _forwards(name: str) -> bool:
+    with suppress(FileNotFoundError):
+        return _link_forwarding(name).read_text().strip() != "0"
+    return False
 
 
 def remove(underlay: Netlink) -> None:
