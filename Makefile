@@ -123,6 +123,7 @@ Benchmark (prints JSON lines):
   bench-loops             Cost of one change to the control loops, at two swarm sizes
   bench-overlays          Cost per byte and round trip, compared with Docker and WireGuard [ARGS=--profile]
   bench-policy            Cost of 1,000 policy rules
+  bench-port-forward      A 1 GB pg_dump through port-forward, compared with a direct connection
   bench-probes            CPU cost of probing 200 peers
   bench-raft              Raft, compared with etcd [ARGS=--quick]
   bench-scale             10,000 tasks on 500 simulated workers, and a drained node
