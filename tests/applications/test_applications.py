@@ -13,27 +13,16 @@ from pathlib import Path
 
 import pytest
 from tests import registries
+from tests.applications.images import IMAGES, LAYERS, PostgresClient, store
 from tests.e2e.cli import run_cli
 from tests.e2e.labs import Swarm, run_dir
+from tests.port_forwarding import forwarding
 from tests.waiting import eventually
 
 from swarmnet.lab import running
 
 pytestmark = [pytest.mark.applications, pytest.mark.kernel, pytest.mark.timeout(900)]
 
-LAYERS = Path(__file__).parents[2] / "out/applications"
-IMAGES = {
-    "nginx": {"Cmd": ["nginx", "-g", "daemon off;"], "StopSignal": "SIGQUIT"},
-    "postgres": {
-        "Entrypoint": ["/entrypoint"],
-        "Cmd": ["postgres", "-c", "listen_addresses=*"],
-        "Env": ["PATH=/usr/lib/postgresql/bin:/usr/bin", "PGDATA=/var/lib/postgresql/data"],
-        "Volumes": {"/var/lib/postgresql/data": {}},
-        "StopSignal": "SIGINT",
-        "Healthcheck": {"Test": ["CMD", "pg_isready", "-U", "postgres"], "StartPeriod": 600 * 10**9},
-    },
-    "etcd": {"Cmd": ["etcd", "--data-dir", "/data"], "Volumes": {"/data": {}}},
-}
 WITNESSED_POSTGRES = """
 exec 9>>/witness/lock
 if flock -n 9; then echo "alone on $NODE"; else echo "twice on $NODE"; fi >>/witness/starts
@@ -54,10 +43,8 @@ RECOVERY_S = 600
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
     folder = tmp_path_factory.mktemp("applications")
-    for name, config in IMAGES.items():
-        storage = registries.Storage(folder, f"library/{name}")
-        layers = ((LAYERS / f"{each}.tar").read_bytes() for each in ("base", name))
-        storage.tag("latest", storage.index(storage.image(*layers, config=config)))
+    for name in IMAGES:
+        store(folder, name)
     with pytest.MonkeyPatch.context() as patch:
         mirror = registries.use_lab_mirror(patch)
         with (
@@ -109,6 +96,19 @@ def test_postgres_changes_user_and_keeps_its_data(swarm: Swarm) -> None:
     assert cli(swarm, "exec db.1 stat -c %U /var/lib/postgresql/data/postmaster.pid") == "postgres\n"
     swarm.ask("service update --force db")
     assert cli(swarm, f"{query} 'select * from answers'") == "42\n"
+
+
+def test_psql_and_pg_dump_work_through_port_forward(swarm: Swarm, tmp_path: Path) -> None:
+    create(swarm, "private", "--constraint node.hostname==w1 postgres postgres -c listen_addresses=127.0.0.1")
+    client = PostgresClient(tmp_path / "root")
+    rows = "".join(f"{number:0100}\n" for number in range(50_000))
+    (tmp_path / "root/rows").write_text(rows)
+    with forwarding(swarm.lab, "m1", "private", 5432) as forward:
+        load = ("-c", "create table lines (line text)", "-c", r"\copy lines from /rows")
+        loaded = swarm.lab.run("m1", [*client.command("psql", forward.port), *load], timeout_s=RECOVERY_S)
+        assert "COPY 50000" in loaded.stdout, loaded.stderr
+        dump = swarm.lab.run("m1", client.command("pg_dump", forward.port), timeout_s=RECOVERY_S)
+    assert (dump.returncode, rows in dump.stdout) == (0, True), dump.stderr
 
 
 def test_etcd_members_find_each_other_before_they_are_healthy(swarm: Swarm) -> None:

@@ -32,6 +32,7 @@ FIGURES: Final = {
     "loops": 4,
     "overlays": 8,
     "policy": 10,
+    "port_forward": 4,
     "probes": 2,
     "raft": 17,
     "scale": 7,
@@ -45,6 +46,7 @@ MARKS: Final = {
     "datapath": pytest.mark.kernel,
     "lanes": pytest.mark.timeout(1200),
     "overlays": pytest.mark.timeout(1200),
+    "port_forward": pytest.mark.timeout(900),  # it may build the images first
 }  # qemu emulates the CPU
 
 

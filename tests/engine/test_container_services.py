@@ -15,6 +15,7 @@ from tests.e2e.terminal import Terminal
 from tests.engine import engine as engines
 from tests.engine import registry
 from tests.engine.engine import IMAGE, Engine
+from tests.port_forwarding import forwarding
 from tests.tools.client import gateway
 from tests.waiting import eventually
 
@@ -83,6 +84,10 @@ def test_containers_and_processes_reach_each_other(swarm: tuple[Swarm, Engine]) 
     for task in (web[0], client[0]):
         assert cli.ask(f"exec {task['ID']} hostname") == task["Name"].replace(".", "-") + "\n"
     _check_exec(run_dir(cli.lab, "m1"), web[0]["ID"])
+    cli.ask(f"exec {web[0]['ID']} busybox httpd -p 127.0.0.1:81 -h /etc")
+    with forwarding(cli.lab, "m1", web[0]["ID"], 81) as forward:
+        fetched = cli.lab.run("m1", ["busybox", "wget", "-qO-", f"http://127.0.0.1:{forward.port}/hostname"])
+    assert fetched.stdout.strip() == web[0]["Name"].replace(".", "-"), fetched.stderr
     engine.stop()
     assert cli.reaches(client[0], web[0])
     engine.start()

@@ -62,6 +62,7 @@ class Path(Swarm):
 
     def put_task(self, id_, slot, desired=types.TASK_STATE_RUNNING):
         task = types.Task(meta=types.Meta(id=id_), service_id="svc-web", slot=slot, node_id=WORKER)
+        task.MergeFrom(self.store.state.get(types.Task, id_) or types.Task())
         task.state, task.desired_state = types.TASK_STATE_RUNNING, desired
         put(self.store.state, task)
 
