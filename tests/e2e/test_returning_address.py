@@ -10,7 +10,7 @@ CREATE = (
     "service create --name db --network name=net,ip=10.9.0.53 --env ID={{.Task.ID}} --stop-grace-period 1h "
     "--stop-signal SIGCONT"  # an old task never exits
 )
-SERVER = "host sh -c 'exec busybox nc -ll -p 80 -e echo $ID'"
+SERVER = "host busybox nc -ll -p 80 -e printenv ID"
 
 
 def test_old_task_of_a_returning_node_does_not_take_the_address_back():
