@@ -85,6 +85,10 @@ class LocalService(local_pb2_grpc.LocalServicer):
 
     AttachWith = Attach
 
+    async def Signal(self, request: local.SignalRequest, context: object) -> local.SignalResponse:
+        await self._worker.send_signal(request)
+        return local.SignalResponse()
+
     async def Monitor(
         self, request: local.MonitorRequest, context: object
     ) -> AsyncGenerator[local.MonitorLine]:

@@ -246,6 +246,12 @@ class Worker:
         """Run a command on an attachable network. Raise NotFound outside a swarm."""
         return self._attachments(request.network).run(request, secrets.token_hex(16))
 
+    async def send_signal(self, request: local.SignalRequest) -> None:
+        """Signal a command that `attach` runs. Raise NotFound outside a swarm."""
+        if self._member is None:
+            raise NotFound("this node is not part of a swarm, so it runs no commands")
+        await self._member.attachments.send_signal(request)
+
     async def make_place(self, request: local.MakePlaceRequest) -> local.MakePlaceResponse:
         """Create a network namespace on an attachable network for a container of the local Docker engine.
 

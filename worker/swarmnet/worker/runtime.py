@@ -99,6 +99,8 @@ class Runtime:
             executors.statuses,
             executors.read_container,
             executors.wait_until_unused,
+            send_signal=executors.send_signal,
+            keep_log=executors.keep_log,
             look_up=executors.look_up if look_up_images else None,
         )
         self._query_sockets = QuerySockets(datapath.run_in_sandbox)

@@ -265,6 +265,9 @@ class StoreModeWorker:
     def attach(self, request: local.AttachRequest) -> AsyncGenerator[local.AttachEvent]:
         return self.member.attachments.run(request, secrets.token_hex(16))
 
+    async def send_signal(self, request: local.SignalRequest) -> None:
+        await self.member.attachments.send_signal(request)
+
     def attacher(self) -> None:
         """Return no attacher for the runtimes' plugins, which need a swarm."""
 

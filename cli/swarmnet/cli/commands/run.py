@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import sys
+from collections.abc import Iterable
 from typing import Any
 
 import click
 
 from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
+from swarmnet.cli.commands.run_signals import SignalForwarder
 from swarmnet.cli.commands.service.options import apply_collections, apply_settings, run_options
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
@@ -42,8 +45,8 @@ def run(
 ) -> None:
     """Run a command on this worker, attached to a network, and show its output.
 
-    `run` exits when the command does, and stopping `run` stops the command. A swarm network must have been
-    created with --attachable.
+    `run` forwards signals to the command, and exits with its status. A third Ctrl-C ends `run`, which stops
+    the command. A swarm network must have been created with --attachable.
 
     \b
     Example:
@@ -62,7 +65,13 @@ def run(
     attach_request = local_pb2.AttachRequest(network=network, image=image, command=command, name=name)
     if spec.ListFields():
         attach_request.spec.CopyFrom(spec)
-    for event in daemon.attach(attach_request):
+    attach_request.run_id = os.urandom(16).hex()
+    with SignalForwarder(daemon, attach_request.run_id):
+        _show_and_exit(daemon.attach(attach_request))
+
+
+def _show_and_exit(events: Iterable[local_pb2.AttachEvent]) -> None:
+    for event in events:
         for warning in event.warnings:
             echo(f"Warning: {warning}", err=True)
         sys.stdout.buffer.write(event.output)

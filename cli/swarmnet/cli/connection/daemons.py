@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar, cast
 from swarmnet.cli.connection.channels import Unary, connect_error, invoke, open_channel, to_error, unreachable
 from swarmnet.cli.connection.endpoint import Endpoint
 from swarmnet.cli.output.printing import echo
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, Unavailable
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotAManager, Unavailable
 
 if TYPE_CHECKING:
     from swarmnet.api.v1 import local_pb2
@@ -66,6 +66,13 @@ class Daemon:
         if request.HasField("spec"):
             return self._stream(lambda daemon: daemon.AttachWith(request))
         return self._stream(lambda daemon: daemon.Attach(request))
+
+    def send_signal(self, request: local_pb2.SignalRequest) -> None:
+        """Signal a command that `attach` runs."""
+        try:
+            self.call(lambda daemon: daemon.Signal, request)
+        except NotAManager:  # how `invoke` reports an unknown call
+            raise FailedPrecondition("swarmnet-worker on this host is older than 0.6.0") from None
 
     def monitor(self, *, follow: bool) -> Generator[str]:
         """Yield the daemon's log lines. Raise SwarmnetError if the daemon exits."""

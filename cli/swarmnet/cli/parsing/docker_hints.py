@@ -41,7 +41,7 @@ _RUN_HINTS: Final[Mapping[str, str]] = {
     "--privileged": "Omit it: a privileged command could reconfigure its network. Use --cap-add instead.",
     "--disable-content-trust": "Omit it: image signatures are not verified.",
     "--quiet -q": "Omit it: pull progress is never shown.",
-    "--sig-proxy": "Omit it: Ctrl-C always stops the command.",
+    "--sig-proxy": "Omit it: signals are always forwarded.",
     "--stop-timeout": "Use --stop-grace-period, e.g. 10s.",
     "--tmpfs": "Use --mount type=tmpfs,target=/PATH.",
     "--use-api-socket": "Use --mount type=bind,source=/run/swarmnet/docker.sock,target=/run/docker.sock.",
@@ -150,7 +150,10 @@ OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
             "Omit it: the managers allocate addresses. See --subnet, --ip-range and --aux-address.",
         ),
         "--ipv4": "Omit it: --subnet determines the address families.",
+        "--encrypted": "Use --opt encrypted.",
+        **dict.fromkeys(("--allow-from", "--allow-from-add"), "Use --opt allow-from=SOURCE[:PORTS]."),
     },
+    "network update": {"--encrypted": "Use --opt encrypted."},
     "network inspect": {
         **dict.fromkeys(
             ("-v", "--verbose"), "Omit it. Run `swarmnet service ps SERVICE` to see where tasks run."

@@ -114,3 +114,6 @@ class LocalService(local_pb2_grpc.LocalServicer):
         )
 
     AttachWith = Attach
+
+    async def Signal(self, request: local_pb2.SignalRequest, context: object) -> local_pb2.SignalResponse:
+        raise FailedPrecondition("a manager runs no commands", hint="Call Signal on the worker's socket.")

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import FailedPrecondition, Unavailable
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmnet.worker.assignment import split_attachments
 from swarmnet.worker.orchestrator import attachments
 from swarmnet.worker.orchestrator.attachments import Attachments
@@ -61,7 +60,13 @@ class Scene:
         self.contained: list[str] | None = None
         self.left = asyncio.Event()
         self.attachments = Attachments(
-            folder, self.managers.ask, lambda: self.statuses, self._read_container, self._wait_until_unused
+            folder,
+            self.managers.ask,
+            lambda: self.statuses,
+            self._read_container,
+            self._wait_until_unused,
+            send_signal=self._send_signal,
+            keep_log=nullcontext,
         )
         self.folder = taskdir.directory(folder, TASK).path
         self.folder.mkdir(parents=True)
@@ -79,6 +84,9 @@ class Scene:
     async def _wait_until_unused(self, task_id: str) -> None:
         assert task_id == TASK
         await self.left.wait()
+
+    async def _send_signal(self, task_id: str, number: int) -> bool:
+        return False
 
     def write(self, text: bytes) -> None:
         self._log.feed("o", text, 1)
@@ -116,7 +124,6 @@ async def test_output_is_streamed_before_the_exit_status(scene: Scene) -> None:
         scene.write(b"two\n")
         assert (await anext(events)).output == b"two\n"
         scene.write(b"last words")
-        shutil.rmtree(scene.folder)  # the task is forgotten before its output is read
         scene.end(3)
         assert (await anext(events)).output == b"last words"
         last = await anext(events)
@@ -206,3 +213,17 @@ async def test_failed_holder_reports_the_reason(scene: Scene) -> None:
     scene.statuses[TASK] = dispatcher.TaskStatus(state=types.TASK_STATE_REJECTED, message="no engine")
     with pytest.raises(FailedPrecondition, match="cannot attach to network net: no engine"):
         await scene.attachments.make_place(local.MakePlaceRequest(network="net"), "id")
+
+
+async def test_signal_for_a_command_without_a_process_fails_only_before_its_start(scene: Scene) -> None:
+    waiting = dispatcher.TaskStatus(state=types.TASK_STATE_PREPARING, message="pulling")
+    scene.attachments.record_wait_reasons({TASK: waiting})
+    refused = [("r", 2, FailedPrecondition), ("other", 2, NotFound), ("r", 0, InvalidArgument)]
+    async with aclosing(scene.attachments.run(local.AttachRequest(run_id="r"), "id")) as events:
+        await anext(events)
+        for run_id, number, error in refused:
+            with pytest.raises(error):
+                await scene.attachments.send_signal(local.SignalRequest(run_id=run_id, signal=number))
+        scene.end(3)
+        await scene.attachments.send_signal(local.SignalRequest(run_id="r", signal=2))
+        assert (await anext(events)).exit_code == 3

@@ -14,8 +14,11 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Iterable,
     Mapping,
 )
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,12 +27,19 @@ import structlog
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, SwarmnetError
+from swarmnet.core.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    SwarmnetError,
+)
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.orchestrator.docker import holder
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.process.executor import has_ended
 from swarmnet.worker.orchestrator.shim import tasklog
+from swarmnet.worker.orchestrator.shim.supervision import RELAYS
 
 log = structlog.get_logger()
 
@@ -37,6 +47,7 @@ Ask = Callable[[Callable[[Any], Awaitable[Any]]], Awaitable[Any]]
 ReadContainer = Callable[[dispatcher.LogPosition], Awaitable[dispatcher.LogAnswer | None]]
 WaitUntilUnused = Callable[[str], Awaitable[None]]
 LookUp = Callable[[str], Awaitable[tuple[str, str]]]
+SendSignal = Callable[[str, int], Awaitable[bool]]
 _CALL_S: Final = 15.0
 _RETRY_S: Final = 5.0
 _READY_S: Final = 60.0
@@ -47,12 +58,22 @@ _ENGINE_POLL_S: Final = 0.25
 """The polling interval for a container's output."""
 
 
+@dataclass(slots=True)
+class _Command:
+    """A command whose client is connected."""
+
+    run_id: str
+    ended: asyncio.Future[dispatcher.TaskStatus]
+    has_output: bool = False
+
+
 class Attachments:
     """Tracks the `swarmnet run` commands and standalone containers that are attached to networks here.
 
     `ask` calls a manager through the dispatcher stub, and `statuses` returns the status of every local task.
     `read_container` reads a task's log, or gives None for a process task. `wait_until_unused` waits until a
-    standalone container is gone. `look_up` returns an image's digest and a warning.
+    standalone container is gone. `send_signal` signals a task, and reports whether it has a process.
+    `keep_log` delays the removal of a task's log. `look_up` returns an image's digest and a warning.
     """
 
     def __init__(
@@ -63,8 +84,11 @@ class Attachments:
         read_container: ReadContainer,
         wait_until_unused: WaitUntilUnused,
         *,
+        send_signal: SendSignal,
+        keep_log: Callable[[str], AbstractContextManager[None]],
         look_up: LookUp | None = None,
     ) -> None:
+        self._send_signal, self._keep_log = send_signal, keep_log
         self._look_up = look_up
         self._state_dir = state_dir
         self._ask = ask
@@ -74,7 +98,7 @@ class Attachments:
         self._status_changed = asyncio.Event()
         self._holders: set[str] = set()
         """The task ids of the holders that are being watched."""
-        self._waiting: dict[str, asyncio.Future[dispatcher.TaskStatus]] = {}
+        self._waiting: dict[str, _Command] = {}
         self._attached: set[str] = set()
         """The task ids of the commands in the latest assignment."""
         self._wait_reasons: dict[str, str] = {}
@@ -104,19 +128,38 @@ class Attachments:
         self._pending_calls += 1
         try:
             answer = await self._ask(lambda stub: _attach(stub, attach))
-            ended = self._waiting[answer.task_id] = asyncio.get_running_loop().create_future()
+            command = _Command(request.run_id, asyncio.get_running_loop().create_future())
+            self._waiting[answer.task_id] = command
         finally:
             self._pending_calls -= 1
             self._detach_abandoned()
         self.on_status_change()
         try:
-            async for event in self._events(ended, answer.task_id):
-                yield event
-            last = ended.result()
+            with self._keep_log(answer.task_id):
+                async for event in self._events(command.ended, answer.task_id):
+                    command.has_output |= bool(event.output)
+                    yield event
+            last = command.ended.result()
             yield local.AttachEvent(ended=True, exit_code=last.exit_code, message=last.message)
         finally:
             del self._waiting[answer.task_id]
             self._detach_abandoned()
+
+    async def send_signal(self, request: local.SignalRequest) -> None:
+        """Signal a command of `run`, unless it has ended. Raise FailedPrecondition if it has not started."""
+        if request.signal not in RELAYS:
+            raise InvalidArgument(
+                f"cannot send signal {request.signal}", hint=f"Give a number from 1 to {max(RELAYS)}."
+            )
+        found = [each for each in self._waiting.items() if each[1].run_id == request.run_id]
+        if not request.run_id or len(found) != 1:
+            raise NotFound("the command is not attached", hint="Give each Attach call a run_id of its own.")
+        ((task_id, command),) = found
+        if command.ended.done() or await self._send_signal(task_id, request.signal):
+            return
+        status = self._statuses().get(task_id)
+        if not (command.ended.done() or command.has_output or (status is not None and _is_ready(status))):
+            raise FailedPrecondition("the command has not started")
 
     async def make_place(self, request: local.MakePlaceRequest, request_id: str) -> local.MakePlaceResponse:
         """Start a pause container (holder) on a network for a standalone container, and return its task id.
@@ -154,10 +197,10 @@ class Attachments:
         """
         self._status_changed.set()
         statuses = self._statuses()
-        for task_id, ended in self._waiting.items():
+        for task_id, command in self._waiting.items():
             status = statuses.get(task_id)
-            if status is not None and has_ended(status) and not ended.done():
-                ended.set_result(status)
+            if status is not None and has_ended(status) and not command.ended.done():
+                command.ended.set_result(status)
 
     def assigned(self, commands: set[str], holders: set[str]) -> None:
         """Track the attachments of a new assignment, by task id. Detach commands whose client is gone."""
@@ -202,31 +245,35 @@ class Attachments:
         self, ended: asyncio.Future[dispatcher.TaskStatus], task_id: str
     ) -> AsyncIterator[local.AttachEvent]:
         """Yield a task's waiting messages and output until it has ended and its log is fully read."""
-        reader = tasklog.Reader(str(taskdir.directory(self._state_dir, task_id).path))
+        folder, offset = str(taskdir.directory(self._state_dir, task_id).path), 0
         position = dispatcher.LogPosition(task_id=task_id, tail=-1)
         last_reason = ""
-        try:
-            while True:
-                finished = ended.done()
-                reason = self._wait_reasons.get(task_id, "")
-                if reason not in ("", last_reason):
-                    yield local.AttachEvent(message=reason)
-                    last_reason = reason
-                if written := reader.read():
-                    yield local.AttachEvent(output=written)
-                container_log = await self._read_container(position)
-                if container_log is not None and container_log.lines:
-                    position = container_log.next[0]
-                    output = b"".join(
-                        line.data + (b"" if line.continued else b"\n") for line in container_log.lines
-                    )
-                    yield local.AttachEvent(output=output)
-                    continue
-                if finished:
-                    return
-                await asyncio.wait((ended,), timeout=_LOG_POLL_S if container_log is None else _ENGINE_POLL_S)
-        finally:
-            reader.close()
+        while True:
+            finished = ended.done()
+            reason = self._wait_reasons.get(task_id, "")
+            if reason not in ("", last_reason):
+                yield local.AttachEvent(message=reason)
+                last_reason = reason
+            lines: list[tasklog.Line] = []
+            with suppress(FileNotFoundError):  # the task has not started, or is a container
+                lines, offset = tasklog.read(folder, offset)
+            if lines:
+                yield _output(lines)
+                continue
+            container_log = await self._read_container(position)
+            if container_log is not None and container_log.lines:
+                position = container_log.next[0]
+                yield _output(container_log.lines)
+                continue
+            if finished:
+                return
+            await asyncio.wait((ended,), timeout=_LOG_POLL_S if container_log is None else _ENGINE_POLL_S)
+
+
+def _output(lines: Iterable[tasklog.Line | types.LogLine]) -> local.AttachEvent:
+    return local.AttachEvent(
+        output=b"".join(line.data + (b"" if line.continued else b"\n") for line in lines)
+    )
 
 
 def _attach(stub: Any, attach: dispatcher.AttachTaskRequest) -> Awaitable[dispatcher.AttachTaskResponse]:

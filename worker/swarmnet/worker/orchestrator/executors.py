@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
 from typing import Final, Protocol
@@ -64,6 +64,7 @@ class Runner(Protocol):
     def forget(self, task_id: str) -> None: ...
     async def execute(self, task_id: str, command: Sequence[str]) -> dispatcher.Execution: ...
     async def begin_exec(self, task_id: str, spec: ExecSpec) -> Program: ...
+    async def send_signal(self, task_id: str, number: int) -> bool: ...
     async def init_pid(self, task_id: str) -> int: ...
     async def volumes(self) -> list[Volume]: ...
     async def remove_volume(self, name: str) -> bool: ...
@@ -102,6 +103,8 @@ class Executors:
         self.image_service = ImageService(store, self._scan_store)
         self._all: tuple[Runner, ...] = (processes,) if containers is None else (processes, containers)
         self._disconnected: set[str] = set()
+        self._kept: dict[str, bool] = {}
+        """The tasks of `keep_log`, and whether each is to be forgotten afterwards."""
         self.images: tuple[str, ...] = (HOST,)
         """The names of `host` and the loaded images."""
 
@@ -249,6 +252,10 @@ class Executors:
         """Start an interactive command in a task. Raise FailedPrecondition unless the task runs here."""
         return await self._runner_alive(spec.ref).begin_exec(spec.ref, spec)
 
+    async def send_signal(self, task_id: str, number: int) -> bool:
+        """Send a signal to a task's pid 1, and report whether it has one."""
+        return self.is_alive(task_id) and await self._runner_alive(task_id).send_signal(task_id, number)
+
     def _runner_alive(self, task_id: str) -> Runner:
         runner = next((each for each in self._all if each.is_alive(task_id)), None)
         if runner is None:
@@ -285,8 +292,22 @@ class Executors:
 
     def forget(self, task_id: str) -> None:
         """Stop the task, then remove its files and its status."""
+        if task_id in self._kept:
+            self._kept[task_id] = True
+            self.stop(task_id)
+            return
         self._disconnected.discard(task_id)
         self._runner(task_id).forget(task_id)
+
+    @contextmanager
+    def keep_log(self, task_id: str) -> Iterator[None]:
+        """Delay the removal of a task's log until the block ends, so that a slow reader gets its end."""
+        self._kept[task_id] = False
+        try:
+            yield
+        finally:
+            if self._kept.pop(task_id) and task_id in self.statuses():
+                self.forget(task_id)
 
     async def forget_all(self) -> None:
         """Stop and remove all tasks."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -80,22 +79,6 @@ def test_tail_spans_segments(
         position = some[1]
     assert lines == [] or lines[-1].data == b"199"
     assert len(lines) == found or (found is None and len(lines) > 90)
-
-
-def test_reader_finishes_after_log_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 100)
-    folder = tmp_path / "task"
-    folder.mkdir()
-    writer, reader, got = Writer(str(folder)), tasklog.Reader(str(folder)), b""
-    for number in range(30):
-        writer.feed("eo"[number % 2], b"%d\n" % number, 1)
-        got += reader.read()
-    writer.feed("o", b"no end", 1)
-    writer.feed("o", b"", 1)
-    shutil.rmtree(folder)
-    got += reader.read()
-    reader.close()
-    assert got == b"".join(b"%d\n" % number for number in range(30)) + b"no end"
 
 
 def test_a_log_that_is_not_there_is_empty(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
@@ -342,6 +343,17 @@ class EngineContainers:
                 f"the container engine did not start the command within {EXECUTION_TIMEOUT_S:g} s",
                 hint="Check the container engine on the task's node.",
             ) from None
+
+    async def send_signal(self, task_id: str, number: int) -> bool:
+        """Send a signal to the container's pid 1, and report whether the engine did so."""
+        with translate_errors():
+            try:
+                await self._runs[task_id].container.kill(signal=str(number))
+            except DockerError as error:
+                if error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):  # it is not running
+                    return False
+                raise
+        return True
 
     async def init_pid(self, task_id: str) -> int:
         """Return the host pid of the container's init, or 0 if there is none or the engine is unreachable."""

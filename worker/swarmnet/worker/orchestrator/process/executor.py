@@ -233,6 +233,10 @@ class Executor:
     async def begin_exec(self, task_id: str, spec: ExecSpec) -> exec_process.ExecProcess:
         return await exec_process.start(self._runs[task_id].directory, spec)
 
+    async def send_signal(self, task_id: str, number: int) -> bool:
+        """Send a signal to the task's pid 1, and report whether it has one."""
+        return shims.signal_task(self._runs[task_id].directory, number)
+
     async def init_pid(self, task_id: str) -> int:
         """Return the host pid of the task's init, or 0 if there is none."""
         return self._runs[task_id].directory.status().init

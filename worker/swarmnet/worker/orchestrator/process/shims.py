@@ -22,6 +22,7 @@ from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.orchestrator.process.taskdir import Launch, Status, TaskDirectory
 from swarmnet.worker.orchestrator.shim.fork_server import LOCK_FD, READY_FD, SOCKET_FD
+from swarmnet.worker.orchestrator.shim.supervision import RELAYS
 from swarmnet.worker.orchestrator.shim.task_mounts import FILES_FD
 
 log = structlog.get_logger()
@@ -49,6 +50,21 @@ def send_signal(pidfd: int, number: signal.Signals) -> None:
     with suppress(ProcessLookupError):
         if pidfd >= 0:
             libc.pidfd_send_signal(pidfd, number)
+
+
+def signal_task(directory: TaskDirectory, number: int) -> bool:
+    """Send a signal to a task's pid 1 through its keeper. Return False if it has no keeper."""
+    if not (keeper := directory.status().init):
+        return False
+    with suppress(ProcessLookupError):
+        pidfd = libc.pidfd_open(keeper)
+        try:
+            if directory.is_alive():  # otherwise another process may have the pid
+                libc.pidfd_send_signal(pidfd, RELAYS[number])
+                return True
+        finally:
+            os.close(pidfd)
+    return False
 
 
 async def readable(*descriptors: int) -> None:

@@ -55,6 +55,8 @@ else:
 
 _S_IFMT, _S_IFIFO = 0o170000, 0o010000
 _WAITED_FOR = supervision.WAITED_FOR
+_RELAYED = {relay: number for number, relay in supervision.RELAYS.items()}
+_KEEPER_SIGNALS = (*_WAITED_FOR, *_RELAYED)
 _RESET_SIGNALS = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
 """The signals to reset before exec. A task would inherit those that the worker ignores, and a shell cannot
 trap an ignored signal.
@@ -229,6 +231,7 @@ def _run_keeper(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
         die_with_parent()
         if not os.path.exists(f"/proc/{shim}"):
             os._exit(NOT_STARTED)
+        signal.pthread_sigmask(signal.SIG_BLOCK, _KEEPER_SIGNALS)
         if spec.check:  # import now: the module is not reachable from an image's root
             import swarmnet.worker.orchestrator.shim.health  # noqa: F401
         init = task_init.open_program(spec.init_program)
@@ -318,7 +321,7 @@ def _keeper_loop(spec: Spec, task: int, checks: Checks | None, watch: EtcWatch |
         elif caught == signal.SIGIO and checks is not None:
             checks.on_output()
         elif caught is not None:
-            os.kill(task, spec.stop_signal if caught == signal.SIGTERM else caught)
+            os.kill(task, spec.stop_signal if caught == signal.SIGTERM else _RELAYED.get(caught, caught))
 
 
 def _checks(spec: Spec, reports: int) -> Checks | None:
@@ -349,9 +352,9 @@ def _next_signal(deadline: float | None, watch: EtcWatch | None) -> int | None:
     if watch is not None:
         watch.wait(deadline)
     if deadline is None:
-        return signal.sigwaitinfo(_WAITED_FOR).si_signo
+        return signal.sigwaitinfo(_KEEPER_SIGNALS).si_signo
     left_s = deadline - time.monotonic()
-    info = signal.sigtimedwait(_WAITED_FOR, left_s) if left_s > 0 else None
+    info = signal.sigtimedwait(_KEEPER_SIGNALS, left_s) if left_s > 0 else None
     return info.si_signo if info is not None else None
 
 

@@ -18,6 +18,8 @@ else:
     import _signal as signal  # avoids importing enum; see shim.py
 
 WAITED_FOR = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGIO)
+RELAYS = {number: signal.SIGRTMIN + number for number in range(1, signal.SIGWINCH + 1)}
+"""For each signal, the one that makes a keeper send it to its task. Some have another meaning to a keeper."""
 HEALTHY = b"healthy"
 STARTING = b"starting: "
 REPORTS = "reports"

@@ -130,41 +130,6 @@ class Line:
         self.at_ns, self.error, self.continued = int(at), kind[:1] == b"e", kind[1:] == b"+"
 
 
-class Reader:
-    """A reader that follows a log from its start. It can finish the open segment after the log is deleted."""
-
-    def __init__(self, directory: str) -> None:
-        self._directory = directory
-        self._file, self._position, self._rest = -1, 0, b""
-
-    def read(self) -> bytes:
-        """Return the output of both streams since the previous call."""
-        written = b""
-        while data := self._next():
-            *records, self._rest = (self._rest + data).split(b"\n")
-            written += b"".join(line.data + (b"" if line.continued else b"\n") for line in _lines(records))
-        return written
-
-    def _next(self) -> bytes:
-        """Return the next chunk of the current segment, or of the following segment at its end."""
-        data = os.read(self._file, _CHUNK) if self._file >= 0 else b""
-        if not data:
-            try:
-                following = os.open(_path(self._directory, self._position), os.O_RDONLY | os.O_CLOEXEC)
-            except FileNotFoundError:
-                return b""
-            self.close()
-            self._file = following
-            data = os.read(self._file, _CHUNK)
-        self._position += len(data)
-        return data
-
-    def close(self) -> None:
-        if self._file >= 0:
-            os.close(self._file)
-            self._file = -1
-
-
 def read(directory: str, position: int, max_bytes: int = _CHUNK) -> tuple[list[Line], int]:
     """Return about `max_bytes` of complete lines from `position` on, and the position after them.
 

@@ -1,0 +1,78 @@
+"""Forwarding of the signals that `swarmnet run` receives to its command."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from contextlib import suppress
+from queue import SimpleQueue
+from types import FrameType
+from typing import Final
+
+from swarmnet.api.v1 import local_pb2
+from swarmnet.cli.connection.daemons import Daemon
+from swarmnet.cli.output.printing import echo
+from swarmnet.core.errors import SwarmnetError
+
+_FORWARDED: Final = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGTERM")
+_LAST_OUTPUT_S: Final = 0.5
+_MAX_INTERRUPTS: Final = 3
+"""The count of SIGINT and SIGTERM at which `run` stops waiting for its command, as docker does."""
+
+
+class SignalForwarder:
+    """A context in which this process's signals go to the command with `run_id`.
+
+    A signal that cannot be forwarded ends this process, and the worker then stops the command.
+    """
+
+    def __init__(self, worker: Daemon, run_id: str) -> None:
+        self._worker, self._run_id = worker, run_id
+        self._caught: SimpleQueue[signal.Signals | None] = SimpleQueue()
+        self._interrupts = 0
+        self._failed = False
+        self._closed = threading.Event()
+        handlers = {each: signal.getsignal(each) for each in signal.Signals if each.name in _FORWARDED}
+        # Ignored signals stay ignored, which nohup relies on.
+        self._previous = {each: handler for each, handler in handlers.items() if handler != signal.SIG_IGN}
+
+    def __enter__(self) -> None:
+        # A handler may interrupt gRPC, so it must not make the call itself.
+        threading.Thread(target=self._forward, daemon=True).start()
+        for number in self._previous:
+            signal.signal(number, self._handle)
+
+    def __exit__(self, *_: object) -> None:
+        self._closed.set()
+        self._caught.put(None)
+        self._restore()
+
+    def _restore(self) -> None:
+        for number, handler in self._previous.items():
+            signal.signal(number, handler)
+
+    def _handle(self, number: int, _: FrameType | None) -> None:
+        self._interrupts += number in (signal.SIGINT, signal.SIGTERM)
+        if self._failed or self._interrupts >= _MAX_INTERRUPTS:
+            self._restore()
+            signal.raise_signal(number)
+        else:
+            self._caught.put(signal.Signals(number))
+
+    def _forward(self) -> None:
+        while number := self._caught.get():
+            request = local_pb2.SignalRequest(run_id=self._run_id, signal=number)
+            try:
+                self._worker.send_signal(request)
+            except SwarmnetError as error:
+                # The command may have just ended, with its last output still on the way.
+                if not self._closed.wait(_LAST_OUTPUT_S):
+                    self._give_up(number, error)
+                return
+
+    def _give_up(self, number: signal.Signals, error: SwarmnetError) -> None:
+        self._failed = True
+        with suppress(OSError):  # the terminal may be gone
+            echo(f"Stopping the command, because {number.name} was not forwarded: {error.message}", err=True)
+        os.kill(os.getpid(), number)
