@@ -7,11 +7,18 @@ from typing import Final
 import click
 
 from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
-from swarmnet.cli.connection.daemons import Kind, find_daemon
+from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor import quorum
 from swarmnet.cli.output.formatting import print_line
-from swarmnet.cli.output.printing import first_few, json_format_option, print_pairs
+from swarmnet.cli.output.printing import (
+    collect_results,
+    echo,
+    exit_on_errors,
+    first_few,
+    json_format_option,
+    print_pairs,
+)
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.compat.version import format_version
 from swarmnet.core.errors import SwarmnetError, Unavailable
@@ -21,36 +28,48 @@ _ROLES: Final = {types_pb2.ROLE_MANAGER: "manager", types_pb2.ROLE_WORKER: "work
 
 
 @click.command(cls=DockerCommand)
-@click.option("--manager", "kind", flag_value="manager", help="Select the manager if both daemons run.")
-@click.option("--worker", "kind", flag_value="worker", help="Select the worker if both daemons run.")
+@click.option("--manager", "kind", flag_value="manager", help="Show only the manager.")
+@click.option("--worker", "kind", flag_value="worker", help="Show only the worker.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing; only set the exit status.")
 @json_format_option
 @click.pass_obj
 def info(session: Session, *, kind: Kind | None, quiet: bool, format_: str) -> None:
-    """Display the role, swarm and health of this host's daemon.
+    """Display the role, swarm and health of this host's daemons.
 
-    The exit status is 1 if the daemon does not respond or reports an error. Not being in a swarm is not an
+    The exit status is 1 if a daemon does not respond or reports an error. Not being in a swarm is not an
     error.
 
-    --format offers the .Swarm fields of `docker info`, and .Swarm.ClusterVersion.
+    --format offers the .Swarm fields of `docker info`, and .Swarm.ClusterVersion. If both daemons run, it
+    describes the manager, unless only the worker is in a swarm.
 
     \b
     Example:
       swarmnet info
       swarmnet info --format '{{.Swarm.LocalNodeState}}'
     """
-    daemon = find_daemon(session.run_dir, kind)
-    local_info = daemon.call(lambda local: local.GetInfo, local_pb2.GetInfoRequest())
-    if format_:
+    kinds = [kind] if kind else running_daemons(session.run_dir) or [find_daemon(session.run_dir).kind]
+    answers, errors = collect_results(kinds, lambda each: (each, _fetch(session, each)))
+    infos = [each for _, each in answers]
+    if format_ and not errors:
         from swarmnet.cli.output.template import parse
 
-        print_line(parse("{{json .}}" if format_ == "json" else format_).render(_document(local_info)))
-    elif not quiet:
-        print_pairs([*_summary(local_info), *_manager_problems(session, local_info)])
-    if local_info.state == "error":
-        raise Unavailable(
-            f"swarmnet-{daemon.kind} reports: {local_info.error}", hint="See the daemon's log for details."
-        )
+        shown = next((each for each in infos if each.state not in ("inactive", "demoted")), infos[0])
+        print_line(parse("{{json .}}" if format_ == "json" else format_).render(_document(shown)))
+    elif not format_ and not quiet:
+        for index, each in enumerate(infos):
+            if index:
+                echo()
+            print_pairs([*_summary(each), *_manager_problems(session, each)])
+    errors += (
+        Unavailable(f"swarmnet-{name} reports: {each.error}", hint="See the daemon's log for details.")
+        for name, each in answers
+        if each.state == "error"
+    )
+    exit_on_errors(errors)
+
+
+def _fetch(session: Session, kind: Kind) -> local_pb2.LocalInfo:
+    return find_daemon(session.run_dir, kind).call(lambda local: local.GetInfo, local_pb2.GetInfoRequest())
 
 
 def _document(info: local_pb2.LocalInfo) -> dict[str, object]:

@@ -44,7 +44,7 @@ _SHARED_COMMANDS: Final = {
 _COMMAND: Final = re.compile(r"""(?<=[`"])swarmnet ([a-z]+)(?: ([a-z-]+))?([^`"]*)""")
 _SWARMNET_ONLY: Final = re.compile(
     r"--(?:accept|allow-from|allow-to|egress-policy|endpoint-locality|manager|reconnect-limit|worker)\b"
-    r"|--stateful\b|drain --force\b|\.Lock\b| ingress$"
+    r"|--stateful\b|--with-worker\b|drain --force\b|\.Lock\b| ingress$"
 )
 """Arguments that only swarmnet's commands accept: extra options, a column, and the ingress service."""
 

@@ -27,6 +27,7 @@ MTU: Final = "mtu"
 OPEN_EGRESS: Final = "open-egress"
 """The option that lets a network's tasks reach link-local addresses and the swarm's own ports by egress."""
 _DOCKERS_MTU: Final = "com.docker.network.driver.mtu"
+MTU_OPTIONS: Final = (MTU, _DOCKERS_MTU)
 _OPTIONS: Final = (ENCRYPTED, LANES, MTU, OPEN_EGRESS, policy.OPTION, policy.RULES_OPTION, _DOCKERS_MTU)
 _BOOLEANS: Final = {"": True, "true": True, "false": False}
 
@@ -64,7 +65,7 @@ def set_mtu(network: types.Network, mtu: int) -> None:
             hint=f"Give a number of bytes from {smallest} to {MAX_TASK_MTU}, or 0 for an automatic MTU.",
         )
     network.mtu = mtu
-    for option in [each for each in (MTU, _DOCKERS_MTU) if each in network.options] or [MTU]:
+    for option in [each for each in MTU_OPTIONS if each in network.options] or [MTU]:
         if mtu:
             network.options[option] = str(mtu)
         elif option in network.options:

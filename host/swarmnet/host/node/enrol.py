@@ -23,7 +23,7 @@ from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import BadToken, FailedPrecondition, Internal, InvalidArgument, Unavailable
 from swarmnet.core.identity.certificates import is_anchored, pinned_root
 from swarmnet.core.identity.tokens import JoinToken
-from swarmnet.core.limits import BOOTSTRAP_PORT
+from swarmnet.core.limits import BOOTSTRAP_PORT, MANAGER_PORT
 from swarmnet.core.text import hostport
 from swarmnet.host.aio.reachability import Port, probe_addresses
 from swarmnet.host.node.channel import await_response, bootstrap_channel, unreachable
@@ -66,6 +66,9 @@ async def enrol(
             hint="Run `swarmnet swarm join-token` on a manager to print the join command.",
         )
     targets = [hostport.with_port(each, BOOTSTRAP_PORT) for each in addresses]
+    # Docker joins at the API's port, which here admits only nodes that already have a certificate.
+    given = [hostport.split(each, BOOTSTRAP_PORT) for each in targets]
+    targets += [hostport.join(host, BOOTSTRAP_PORT) for host, number in given if number == MANAGER_PORT]
     signing = await asyncio.to_thread(make_request)
     failures = []
     async with aclosing(probe_addresses(targets)) as probes:

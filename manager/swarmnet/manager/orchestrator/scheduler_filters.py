@@ -29,8 +29,8 @@ _MAX_REASON_CHARS: Final = 1000
 _WORKER_ON_MANAGER_HOST: Final = types.Node(role=types.ROLE_WORKER, host_manager_id="any")
 _FOR_MANAGERS: Final = "managers run no tasks, so join swarmnet-worker on a manager's host"
 _ADD_WORKER: Final = (
-    "managers run no tasks, so run `swarmnet swarm join --worker` on any host, also a manager's, with the "
-    "token and address from `swarmnet swarm join-token worker`"
+    "managers run no tasks, so run `swarmnet swarm init --with-worker` on a manager's host, or on another "
+    "host the command that `swarmnet swarm join-token worker` prints"
 )
 
 

@@ -65,7 +65,7 @@ def test_detach_does_not_wait(host, manager):
 
 @pytest.mark.parametrize(
     ("version", "more", "message"),
-    [(V0_4, (), "needs release 0.5.0"), (V0_5, ("-o", "mtu=1400"), "cannot change the option mtu")],
+    [(V0_4, (), "needs release 0.5.0"), (V0_5, ("-o", "lanes=2"), "cannot change the option lanes")],
 )
 def test_nothing_is_sent_that_would_be_ignored(host, manager, version, more, message):
     manager.answers["GetCluster"] = [control.GetClusterResponse(cluster={"cluster_version": version})]

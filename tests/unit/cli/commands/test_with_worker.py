@@ -8,7 +8,7 @@ from tests.unit.fake_swarm import FakeSwarm, Host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import NotSupportedHere
+from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 
 INIT, JOIN = "swarm init --with-worker", "swarm join --with-worker --token for-managers m1"
 
@@ -84,3 +84,17 @@ def test_worker_joins_by_the_same_address_as_the_manager(host: Host) -> None:
     _, worker = manager_on(host), worker_on(host)
     assert host.swarmnet("swarm", "join", "--with-worker", "--token", "for-managers", "private").status == 0
     assert list(worker.requests["Join"][0].addresses) == ["private:2378", "m1:2378"]
+
+
+@pytest.mark.parametrize(
+    ("line", "joins"),
+    [(INIT, True), (JOIN, True), (f"{INIT} --autolock", False), (JOIN.replace("for-managers", "x"), False)],
+)
+def test_worker_joins_an_existing_swarm_unless_another_was_asked_for(host, line, joins):
+    manager, worker = manager_on(host), worker_on(host)
+    manager.answers["Init"] = manager.answers["Join"] = [FailedPrecondition("in a swarm")]
+    manager.answers["GetInfo"] = [local.LocalInfo(state="active", node_id="m")]
+    manager.answers["GetJoinTokens"][0].manager = "for-managers"
+    result = host.swarmnet(*line.split())
+    assert (result.status, len(worker.requests["Join"])) == ((0, 1) if joins else (1, 0))
+    assert joins or f"`swarmnet {INIT}`" in result.err

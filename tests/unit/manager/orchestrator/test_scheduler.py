@@ -216,7 +216,7 @@ def test_assignment_is_rejected_if_node_changed_concurrently() -> None:
 def test_pending_task_is_placed_and_reason_cleared_when_a_node_fits() -> None:
     state = swarm(local.service("web"))
     assert only_message(state).startswith("no suitable node (the swarm has no workers)")
-    assert "`swarmnet swarm join --worker`" in only_message(state)
+    assert "`swarmnet swarm init --with-worker`" in only_message(state)
     local.put(state, local.node("w1", 1))
     local.settle(state, *ALL)
     (task,) = local.tasks(state)

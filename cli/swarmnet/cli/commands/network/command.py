@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -13,6 +14,7 @@ import click
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network import cluster_store as shared
+from swarmnet.cli.commands.network import driver_options
 from swarmnet.cli.commands.network.configure import configure
 from swarmnet.cli.commands.network.confirmation import confirm_policy
 from swarmnet.cli.commands.network.flows import flows
@@ -34,9 +36,9 @@ from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmnetError
+from swarmnet.core.errors import FailedPrecondition, NotFound, SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH, STACK_LABEL
-from swarmnet.core.limits import MAX_TASK_MTU, MIN_TASK_MTU, NETWORK_REMOVAL_S
+from swarmnet.core.limits import NETWORK_REMOVAL_S
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.host_routes import reported_routes
 from swarmnet.core.network.ipam import check_families, check_scope, match_options
@@ -86,8 +88,11 @@ def network() -> None:
     "options",
     multiple=True,
     metavar="KEY[=VALUE]",
-    help="Set a driver option, e.g. encrypted or policy=enforce.",
+    help="Set a driver option: encrypted[=false], policy=MODE, allow-from=RULES, lanes=N, open-egress, or "
+    "mtu=BYTES (also com.docker.network.driver.mtu).",
 )
+@driver_options.policy_option
+@driver_options.mtu_option
 @click.option(
     "--subnet",
     "subnets",
@@ -121,6 +126,8 @@ def create(
     name: str,
     driver: str,
     options: tuple[str, ...],
+    policy: str | None,
+    mtu: int | None,
     subnets: tuple[str, ...],
     gateways: tuple[str, ...],
     ranges: tuple[str, ...],
@@ -144,7 +151,7 @@ def create(
     request = control_pb2.CreateNetworkRequest(
         name=name,
         driver=driver,
-        options=parse_pairs(options, "--opt"),
+        options=driver_options.for_create(driver_options.merge_options(options, policy, mtu)),
         subnets=subnets,
         details=match_options(subnets, gateways, ranges, parse_pairs(aux_addresses, "--aux-address")),
         labels=parse_pairs(labels, "--label"),
@@ -164,11 +171,7 @@ def create(
 
 @network.command()
 @click.argument("ref", metavar="NETWORK", shell_complete=names.networks)
-@click.option(
-    "--policy",
-    type=click.Choice([each.value for each in Mode], case_sensitive=False),
-    help="Allow all connections, also report those without a rule, or deny those.",
-)
+@driver_options.policy_option
 @click.option(
     "--allow-from-add",
     "added",
@@ -183,19 +186,15 @@ def create(
     metavar="SOURCE[:PORTS]",
     help="Remove such a rule, or all rules of a source.",
 )
-@click.option(
-    "--mtu",
-    type=int,
-    metavar="BYTES",
-    help=f"Set the tasks' MTU, {MIN_TASK_MTU} to {MAX_TASK_MTU}; 0 follows the narrowest path.",
-)
+@driver_options.mtu_option
 @click.option(
     "-o",
     "--opt",
     "options",
     multiple=True,
-    metavar="encrypted[=false]",
-    help="Encrypt the network, or with =false cancel that before the nodes switch.",
+    metavar="KEY[=VALUE]",
+    help="Set a driver option: encrypted, policy=MODE or mtu=BYTES. encrypted=false cancels an encryption "
+    "before the nodes switch.",
 )
 @click.option("-d", "--detach", is_flag=True, help="Exit immediately instead of waiting for the encryption.")
 @click.pass_obj
@@ -221,14 +220,9 @@ def update(
     """
     from swarmnet.cli.commands.network.encrypting import check_leader_can_encrypt
 
-    if mtu and not MIN_TASK_MTU <= mtu <= MAX_TASK_MTU:
-        raise InvalidArgument(
-            f"the MTU of network {ref} cannot be {mtu}",
-            hint=f"Give a number of bytes from {MIN_TASK_MTU} to {MAX_TASK_MTU}, or 0 for an automatic MTU.",
-        )
-    request = control_pb2.UpdateNetworkRequest(ref=ref, policy=policy or "", mtu=mtu)
-    if options:
-        request.encrypted = _wants_encryption(parse_pairs(options, "--opt"))
+    request = driver_options.update_request(ref, driver_options.merge_options(options, policy, mtu))
+    mtu = request.mtu if request.HasField("mtu") else None
+    if request.HasField("encrypted"):
         check_leader_can_encrypt(session.manager)
     if not (policy or options or added or removed) and mtu is None:
         raise click.UsageError("Give --opt encrypted, --mtu, --policy, --allow-from-add or --allow-from-rm.")
@@ -254,9 +248,9 @@ def update(
     if added:
         _warn_about_rules(updated)
     _warn_about_plain_policy(updated)
-    if policy or added or removed:
+    if request.policy or added or removed:
         confirm_policy(session.manager, networks=[updated.meta.id])
-    if options and not (request.encrypted and detach):
+    if request.HasField("encrypted") and not (request.encrypted and detach):
         _follow_encryption(session, updated)
 
 
@@ -267,18 +261,6 @@ def _follow_encryption(session: Session, network: types.Network) -> None:
         wait_until_encrypted(session.manager, [network.meta.id])
     else:
         echo(f"Network {network.name} stays unencrypted.", err=True)
-
-
-def _wants_encryption(options: Mapping[str, str]) -> bool:
-    from swarmnet.core.network.networks import ENCRYPTED, is_encrypted
-
-    if others := sorted(options.keys() - {ENCRYPTED}):
-        raise InvalidArgument(
-            f"--opt cannot change the option {others[0]}",
-            hint=f"It takes only `{ENCRYPTED}`. Use --mtu, --policy and --allow-from-add for those options; "
-            "others need a new network.",
-        )
-    return is_encrypted(options, by_default=False)
 
 
 def _warn_about_interfaces(session: Session, network: types.Network) -> None:
@@ -375,7 +357,14 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     request = control_pb2.ListRequest()
     answer = session.manager.ListNetworks(request)
     found = sorted(filter(matches, answer.networks), key=lambda each: each.name)
-    NETWORKS.print([_row(each, no_trunc=no_trunc) for each in found], format_=format_, quiet=quiet)
+    listing, rows = NETWORKS, [_row(each, no_trunc=no_trunc) for each in found]
+    if sys.stdout.isatty() and not format_:  # scripts get docker's columns
+        listing = NETWORKS._replace(shown=(*NETWORKS.shown, "Encrypted"))
+        rows = [
+            {**row, "Encrypted": "not yet"} if each.HasField("encrypting") else row
+            for row, each in zip(rows, found, strict=True)
+        ]
+    listing.print(rows, format_=format_, quiet=quiet)
 
 
 @network.command()

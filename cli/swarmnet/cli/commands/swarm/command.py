@@ -15,7 +15,12 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.swarm import backup
 from swarmnet.cli.commands.swarm.ca import ca
 from swarmnet.cli.commands.swarm.credentials import credentials
-from swarmnet.cli.commands.swarm.host_worker import find_idle_worker, join_worker, with_worker_option
+from swarmnet.cli.commands.swarm.host_worker import (
+    find_idle_worker,
+    join_worker,
+    join_worker_alone,
+    with_worker_option,
+)
 from swarmnet.cli.commands.swarm.key_files import find_key, read_key
 from swarmnet.cli.commands.swarm.lock import (
     autolock_option,
@@ -31,7 +36,7 @@ from swarmnet.cli.output.durations import duration_option
 from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import FILE, parse_count, read_text
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.network.datapath.ports import check_vxlan_port
 
 if TYPE_CHECKING:
@@ -40,8 +45,8 @@ if TYPE_CHECKING:
 _F = TypeVar("_F", bound=Callable[..., Any])
 _ROLES: Final = {"worker": types.ROLE_WORKER, "manager": types.ROLE_MANAGER}
 _NO_WORKER: Final = (
-    "Managers run no tasks. To run tasks on this host, start swarmnet-worker and run the join command here\n"
-    "with --worker. 'swarmnet swarm init --with-worker' includes that join."
+    "Managers run no tasks. To run tasks on this host, start swarmnet-worker and run\n"
+    "'swarmnet swarm init --with-worker'."
 )
 
 
@@ -112,6 +117,7 @@ def init(
     """Initialize a swarm, with this host's swarmnet-manager as its first manager.
 
     Managers run no tasks. With --with-worker, this host's swarmnet-worker joins the new swarm and runs them.
+    If the manager is already in a swarm, the worker joins that one.
 
     With --force-new-cluster, a manager whose swarm has permanently lost its quorum becomes the only manager,
     keeping its current state. Use it once, on the manager with the latest log entry (see `swarmnet raft
@@ -143,7 +149,12 @@ def init(
     )
     manager = find_daemon(session.run_dir, "manager")
     worker = find_idle_worker(session, "omit --with-worker") if with_worker else None
-    answer = manager.call(lambda daemon: daemon.Init, request)
+    try:
+        answer = manager.call(lambda daemon: daemon.Init, request)
+    except FailedPrecondition:
+        if worker is None or not join_worker_alone(session, worker, request):
+            raise
+        return
     if force_new_cluster:
         _print_recovered(answer)
         return
@@ -230,7 +241,12 @@ def join(
     request = local_pb2.JoinRequest(token=_read_token(token, token_file), addresses=addresses)
     daemon = find_daemon(session.run_dir, "manager" if with_worker else kind, if_both="worker")
     worker = find_idle_worker(session, "use --manager instead of --with-worker") if with_worker else None
-    answer = daemon.call(lambda local: local.Join, request)
+    try:
+        answer = daemon.call(lambda local: local.Join, request)
+    except FailedPrecondition:
+        if worker is None or not join_worker_alone(session, worker, request):
+            raise
+        return
     echo(f"This node joined a swarm as a {daemon.kind}.")
     if worker is not None:
         with closing(session.local()) as local:

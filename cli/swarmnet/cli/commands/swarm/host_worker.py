@@ -38,6 +38,11 @@ def find_idle_worker(session: Session, alternative: str) -> Daemon:
             "cannot use --with-worker: this host's worker uses a cluster store",
             hint=f"Restart swarmnet-worker without --cluster-store, or {alternative}.",
         )
+    if info.cluster_id and (manager := _active_manager(session)) and manager.cluster_id == info.cluster_id:
+        raise FailedPrecondition(
+            "this host's manager and worker are already part of a swarm",
+            hint="Run `swarmnet node ls` to see its nodes.",
+        ).with_details(cause=Cause.ALREADY_MEMBER)
     if info.node_id or info.state == "pending":
         raise FailedPrecondition(
             "cannot use --with-worker: this host's worker is already part of a swarm",
@@ -45,6 +50,41 @@ def find_idle_worker(session: Session, alternative: str) -> Daemon:
             "which stops its tasks.",
         ).with_details(cause=Cause.ALREADY_MEMBER)
     return worker
+
+
+def _active_manager(session: Session) -> local_pb2.LocalInfo | None:
+    """Return the state of this host's manager if it is in a swarm."""
+    with suppress(SwarmnetError):
+        manager = find_daemon(session.run_dir, "manager")
+        info = manager.call(lambda local: local.GetInfo, local_pb2.GetInfoRequest())
+        return info if info.state == "active" else None
+    return None
+
+
+def join_worker_alone(
+    session: Session, worker: Daemon, refused: local_pb2.InitRequest | local_pb2.JoinRequest
+) -> bool:
+    """Join the worker if the manager refused a request because it is in a swarm. Report whether it is."""
+    if (manager := _active_manager(session)) is None:
+        return False
+    with closing(session.local()) as local:
+        tokens = local.manager.GetJoinTokens(control_pb2.GetJoinTokensRequest())
+        if isinstance(refused, local_pb2.JoinRequest):
+            addresses = list(refused.addresses)
+            conflict = "" if refused.token == tokens.manager else "which has another manager token"
+            otherwise = "To join another swarm, this manager must first leave its own."
+        else:
+            addresses = [tokens.manager_address]
+            conflict = "so the options for a new one do not apply" if refused.ListFields() else ""
+            otherwise = "For its settings, see `swarmnet swarm update --help`."
+        if conflict:
+            raise FailedPrecondition(
+                f"this host's manager is already part of a swarm, {conflict}",
+                hint=f"To add the worker to that swarm, run `swarmnet swarm init --with-worker`. {otherwise}",
+            ).with_details(cause=Cause.ALREADY_MEMBER)
+        echo(f"This host's manager ({manager.node_id}) is already part of a swarm.")
+        join_worker(local, worker, manager.node_id, *addresses)
+    return True
 
 
 def join_worker(local: Session, worker: Daemon, manager_id: str, address: str, *others: str) -> None:

@@ -91,7 +91,8 @@ class EncryptionHandlers(HandlerGroup):
         if len(nodes) < 2:
             raise FailedPrecondition(
                 f"cannot verify network {network.name}: it has tasks on {len(nodes)} nodes, but needs 2",
-                hint="Run tasks on at least two nodes, for example with `swarmnet service scale SERVICE=2`.",
+                hint="Only traffic between hosts is encrypted. If there is one worker, join another: see "
+                "`swarmnet swarm join-token worker`. Then add replicas with `swarmnet service scale`.",
             )
         hint = f"Run `swarmnet encryption status {network.name}` to see each node's counters instead."
         check_size(_PROBES_BYTES * len(nodes) * (len(nodes) - 1), hint)

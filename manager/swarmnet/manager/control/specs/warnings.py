@@ -129,7 +129,8 @@ def _esp_warnings(
     """Return a warning for each encrypted network in the spec if no worker's kernel supports ESP."""
     encrypted = [each for each in networks if needs_esp(each)]
     workers = [each for each in transaction.scan(types.Node) if each.role == types.ROLE_WORKER]
-    if not encrypted or any(abilities.has(each, Ability.ESP) for each in workers):
+    # Without workers, the pending tasks name that cause.
+    if not workers or any(abilities.has(each, Ability.ESP) for each in workers):
         return []
     return [_warning(each, spec.name) for each in encrypted]
 
