@@ -252,8 +252,10 @@ def test_egress_accept_rule_follows_specific_foreign_drops(host: Host, last: str
     assert chain[accepted + 1 :] == ([f"-A FORWARD -j {last}"] if last else [])
 
 
-def test_drop_rules_added_later_apply_to_tasks(host: Host) -> None:
-    """ufw appends its chains when enabled. Foreign accept rules and unreachable rules cause no reordering."""
+@pytest.mark.parametrize("is_router", [True, False])
+def test_drop_rules_added_later_apply_to_tasks(host: Host, is_router: bool) -> None:
+    """ufw appends its chains when enabled. Only the rule that keeps forwarding off yields to an accept."""
+    run(host, "sysctl", f"net.ipv4.ip_forward={is_router:d}")
     host.apply(publishing(host))
 
     def chain() -> list[str]:
@@ -264,14 +266,17 @@ def test_drop_rules_added_later_apply_to_tasks(host: Host) -> None:
     run(host, "iptables", "-N", "ufw-before-forward")
     for is_moved, rule in (
         (True, "-A FORWARD -j ufw-before-forward"),
-        (False, "-A FORWARD -i docker0 -j ACCEPT"),
+        (not is_router, "-A FORWARD -i docker0 -j ACCEPT"),
         (False, "-A FORWARD -j DROP"),
         (False, "-A FORWARD -d 192.0.2.1/32 -j DROP"),
     ):
         run(host, "iptables", *rule.split())
         assert host.run(host.datapath.reconcile()).repairs == {}, rule
         assert (chain()[-1] == accepted) is is_moved
+    with_handles = "nft", "--handle", "--stateless", "list chain ip filter FORWARD"
+    before = run(host, *with_handles)
     assert host.run(host.datapath.reconcile()).repairs == {}
+    assert run(host, *with_handles) == before
     run(host, "iptables", "-I", "FORWARD", "-j", "DROP")
     assert "swarmnet-egress" in host.run(host.datapath.reconcile()).repairs[""]
 
