@@ -185,8 +185,10 @@ async def test_managers_of_0_5_refuse_every_write(tmp_path, app):
         await poll(leader.nodes)
         await follower.join(tokens.manager, leader.bootstrap)
         assert await admitted_writes(leader, folder) == FOR_READERS
-        for manager in (leader, follower):
-            assert "0.6.0" in refusal(as_client(manager, folder, f"service update -d --image {app}:1 web"))
+        command = f"service update -d --image {app}:1 web"
+        assert "0.6.0" in refusal(as_client(leader, folder, command))
+        # Every call is refused, but the new follower can say why only once it has applied the log.
+        eventually(lambda: "0.6.0" in refusal(as_client(follower, folder, command)), "it names the release")
         assert ok(as_client(leader, folder, "service ls --format {{.Image}}")) == f"{app}:2\n"
 
 
