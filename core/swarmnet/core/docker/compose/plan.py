@@ -91,7 +91,7 @@ class Plan:
         """Yield the fixed addresses that a service asks for, for which the Docker API has no field."""
         for key, options in networks_of(self._services[service_name.removeprefix(f"{self.name}_")]).items():
             for version in (4, 6):
-                if is_address(address := (options or {}).get(f"ipv{version}_address"), version):
+                if is_address(address := (options or {}).get(f"ipv{version}_address", ""), version):
                     yield types.FixedAddress(
                         network=self._names["networks"][key], address=address, optional=True
                     )
