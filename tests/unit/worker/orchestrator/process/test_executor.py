@@ -140,6 +140,15 @@ async def test_a_task_has_neither_net_admin_nor_sys_admin(bench: Bench) -> None:
     assert int(bench.log().split()[1], 16) & (1 << 12 | 1 << 21) == 0
 
 
+async def test_a_signal_reaches_the_command(bench: Bench) -> None:
+    bench.start("sh", "-c", "trap 'exit 3' USR1; echo up; while :; do sleep 0.05; done")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await _written(bench, "up\n")
+    assert await bench.executor.send_signal(TASK, signal.SIGUSR1)
+    assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 3
+    assert not await bench.executor.send_signal(TASK, signal.SIGUSR1)
+
+
 async def test_stop_lets_the_task_exit_gracefully(bench: Bench) -> None:
     bench.start("sh", "-c", "trap 'echo bye; exit 3' TERM; echo up; while :; do sleep 0.05; done")
     await bench.reached(types.TASK_STATE_RUNNING)

@@ -10,7 +10,7 @@ import select
 import time
 
 from swarmnet.worker.orchestrator.sandbox import rootfs
-from swarmnet.worker.orchestrator.shim.supervision import MAX_POLL_MS, open_signalfd
+from swarmnet.worker.orchestrator.shim.supervision import KEEPER_SIGNALS, MAX_POLL_MS, open_signalfd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ class EtcWatch:
     """A watch on a task's open `mountinfo` file. It ignores files that the service's own mounts cover."""
 
     def __init__(self, names: Iterable[str], mountinfo: int) -> None:
-        self._signals = open_signalfd()
+        self._signals = open_signalfd(KEEPER_SIGNALS)
         self._poll = select.poll()
         self._poll.register(self._signals, select.POLLIN)
         self._poll.register(mountinfo, select.POLLPRI)

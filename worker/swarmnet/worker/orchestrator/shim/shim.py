@@ -56,7 +56,7 @@ else:
 _S_IFMT, _S_IFIFO = 0o170000, 0o010000
 _WAITED_FOR = supervision.WAITED_FOR
 _RELAYED = {relay: number for number, relay in supervision.RELAYS.items()}
-_KEEPER_SIGNALS = (*_WAITED_FOR, *_RELAYED)
+_KEEPER_SIGNALS = supervision.KEEPER_SIGNALS
 _RESET_SIGNALS = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
 """The signals to reset before exec. A task would inherit those that the worker ignores, and a shell cannot
 trap an ignored signal.

@@ -11,7 +11,7 @@ from swarmnet.host.system.libc import check, libc
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import signal
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from swarmnet.worker.orchestrator.shim.tasklog import Writer
 else:
@@ -20,6 +20,7 @@ else:
 WAITED_FOR = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGIO)
 RELAYS = {number: signal.SIGRTMIN + number for number in range(1, signal.SIGWINCH + 1)}
 """For each signal, the one that makes a keeper send it to its task. Some have another meaning to a keeper."""
+KEEPER_SIGNALS = (*WAITED_FOR, *RELAYS.values())
 HEALTHY = b"healthy"
 STARTING = b"starting: "
 REPORTS = "reports"
@@ -56,7 +57,7 @@ class Supervisor:
         """When each signal that stops the task is to be sent."""
         self.alarm, self._alarm_input = os.pipe()
         """A pipe that stays readable once the task is unhealthy. Workers open it through /proc."""
-        self._signals = open_signalfd()
+        self._signals = open_signalfd(WAITED_FOR)
         self._poll = select.poll()
         for each in (*pipes, self._signals):
             self._poll.register(each, select.POLLIN)
@@ -141,7 +142,7 @@ class Supervisor:
         self._log.flush(time.time_ns())
 
 
-def open_signalfd() -> int:
-    """Return a signalfd that is readable while one of the WAITED_FOR signals is pending."""
-    mask = sum(1 << (number - 1) for number in WAITED_FOR).to_bytes(128, "little")
+def open_signalfd(signals: Iterable[int]) -> int:
+    """Return a signalfd that is readable while one of the signals is pending."""
+    mask = sum(1 << (number - 1) for number in signals).to_bytes(128, "little")
     return check(libc.signalfd(-1, mask, _SFD_CLOEXEC), "signalfd")
