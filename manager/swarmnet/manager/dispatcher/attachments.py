@@ -51,6 +51,7 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.compat.task_attachments import wait_until_placed
 from swarmnet.manager.control import lookup
+from swarmnet.manager.control.specs.addresses import reserving_service
 from swarmnet.manager.control.specs.image_digests import DIGEST
 from swarmnet.manager.control.specs.releases import check_extra_hosts
 from swarmnet.manager.control.specs.service_spec import validated_spec
@@ -301,6 +302,12 @@ def _create_endpoint(
         raise _cannot_run(no_suitable_node(reasons))
     task.state = types.TASK_STATE_ASSIGNED
     task.state_at.CopyFrom(now)
+    address = bare(fixed_addresses(network, request.address)[0]) if request.address else ""
+    if address and (holder := reserving_service(transaction, network.meta.id, address)):
+        raise AlreadyExists(
+            f"address {address} on network {network.name} is reserved for service {holder.spec.name}",
+            hint="Choose another address.",
+        )
     claimed = claim_address(transaction, network, request.address) if request.address else None
     names = request.external_names or endpoint_names(task, node)
     create_endpoint(

@@ -2199,7 +2199,7 @@ class Mount(_message.Message):
     volume_driver: _builtins.str
     """empty = local; other drivers need a Docker engine"""
     volume_nocopy: _builtins.bool
-    """do not fill a new volume from the image; the process executor never does"""
+    """do not fill a new volume from the image"""
     @_builtins.property
     def volume_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """driver options; for local: type, device, o (core/orchestrator/mounts.py)"""
@@ -2577,7 +2577,7 @@ class FixedAddress(_message.Message):
     """without a prefix length; on a dual-stack network, stored as the IPv4 one"""
     optional: _builtins.bool
     """In a request: if the service or network cannot have it, omit it with a warning. A taken address still fails, unless
-    it is no service's fixed address, and this service is already on the network without one.
+    the service has none there yet, and is already on the network or in the stack that has reserved it.
     """
     def __init__(
         self,

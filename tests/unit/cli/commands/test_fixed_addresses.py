@@ -141,7 +141,6 @@ def test_stacks_automatic_addresses_avoid_its_fixed_ones(host, swarm):
     ("wanted", "holder"),
     [
         ({"a": "10.9.0.52", "b": "10.9.0.51"}, "app_b"),
-        ({"c": "10.9.0.60", "d": "10.9.0.60"}, "app_c"),
         ({"c": None, "d": "10.9.0.2"}, "app_a"),
     ],
 )
@@ -150,6 +149,13 @@ def test_conflict_stops_a_whole_deploy(host, swarm, wanted, holder):
     before, result = swarm.state.index, deploy(host, **wanted)
     assert f"service {holder}" in result.err.partition("Error")[2]
     assert swarm.state.index == before
+
+
+def test_stack_that_repeats_an_address_deploys_with_a_warning(host):
+    for _ in range(2):
+        result = deploy(host, a="10.9.0.60", b="10.9.0.60")
+        assert "reserved for service app_a" in result.err
+        assert (result.status, shown(host, "app_a"), shown(host, "app_b")) == (0, "10.9.0.60", None)
 
 
 def test_renamed_service_takes_over_the_address(host):

@@ -17,7 +17,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3, V0_4
+from swarmnet.core.compat.version import V0_3, V0_4, V0_6
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.network import policy
 from swarmnet.core.network.addresses import bare, fixed_addresses
@@ -227,6 +227,15 @@ async def test_restarted_container_cancels_a_recall(scene: Scene) -> None:
             id_, types.TASK_STATE_RUNNING, scene.api.RemoveNetwork(control.GetRequest(ref="open"), None)
         )
     assert scene.task(id_).desired_state == types.TASK_STATE_RUNNING
+
+
+async def test_refusal_of_a_fixed_address_names_its_service(scene: Scene) -> None:
+    local.set_version(scene.state, V0_6)
+    spec = types.ServiceSpec(name="db", image="host", command=["true"], networks=["open"])
+    spec.addresses.add(address="10.0.2.5")
+    await scene.api.CreateService(control.CreateServiceRequest(spec=spec), None)
+    with pytest.raises(AlreadyExists, match="reserved for service db"):
+        await scene.attach(W2, "10.0.2.5")
 
 
 async def test_unanswered_recall_keeps_the_address(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ from ipaddress import IPv4Address, ip_address, ip_network
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses
 from swarmnet.core.orchestrator.fixed_addresses import (
     check_single_task,
@@ -50,9 +51,10 @@ def resolve_addresses(
                     hint="Keep one of them.",
                 )
             if (id_, address) not in reserved_by(service):
-                # A stack that was deployed while the address was ignored must still deploy.
-                was_ignored = wanted.optional and id_ in service.spec.networks and id_ not in before
-                _check_free(transaction, service.meta.id, network, address, was_ignored=was_ignored)
+                # Stacks from when the address was ignored must still deploy: running ones, and repetitions.
+                was_ignored = id_ in service.spec.networks or _is_in_stack(transaction, spec, id_, address)
+                warns = wanted.optional and id_ not in before and was_ignored
+                _check_free(transaction, network, address, service.meta.id, warns=warns)
             chosen[id_] = address
         except (InvalidArgument, FailedPrecondition) as error:
             if not wanted.optional:
@@ -106,21 +108,33 @@ def _stored_form(network: types.Network, text: str) -> str:
     return bare(fixed_addresses(network, text)[0])
 
 
+def reserving_service(transaction: Transaction, network_id: str, address: str) -> types.Service | None:
+    """Return the service that has reserved an address, if any."""
+    services = services_using(transaction, "network", network_id)
+    return next((each for each in services if (network_id, address) in reserved_by(each)), None)
+
+
+def _is_in_stack(transaction: Transaction, spec: types.ServiceSpec, network_id: str, address: str) -> bool:
+    """Report whether a service of the same stack has reserved the address."""
+    holder = reserving_service(transaction, network_id, address)
+    return holder is not None and holder.spec.labels.get(STACK_LABEL) == spec.labels.get(STACK_LABEL, "")
+
+
 def _check_free(
-    transaction: Transaction, service_id: str, network: types.Network, address: str, *, was_ignored: bool
+    transaction: Transaction, network: types.Network, address: str, service_id: str, *, warns: bool
 ) -> None:
     """Raise AlreadyExists if the address is taken, or FailedPrecondition if that deserves only a warning."""
     transaction.require_unchanged("addresses", network.meta.id)
     services = services_using(transaction, "network", network.meta.id)
+    refusal = FailedPrecondition if warns else AlreadyExists
     subject = f"address {address} on network {network.name}"
-    for each in services:
-        if (network.meta.id, address) in reserved_by(each):
-            raise AlreadyExists(
-                f"{subject} is reserved for service {each.spec.name}",
-                hint="Choose another address, or take it from that service first and let its update finish.",
-            )
+    if reserving := reserving_service(transaction, network.meta.id, address):
+        raise refusal(
+            f"{subject} is reserved for service {reserving.spec.name}",
+            hint="Choose another address, or take it from that service first and let its update finish.",
+        )
     if holder := _find_user(transaction, services, service_id, network.meta.id, address):
-        raise (FailedPrecondition if was_ignored else AlreadyExists)(
+        raise refusal(
             f"{subject} is in use by {holder}",
             hint="Choose another address. A network's --ip-range keeps automatic addresses apart.",
         )
