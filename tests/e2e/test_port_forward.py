@@ -10,6 +10,9 @@ from subprocess import PIPE
 import pytest
 from tests.e2e.labs import SWARMNET, PatientSwarm, address
 from tests.port_forwarding import forwarding, remote_operator
+from tests.waiting import eventually
+
+from swarmnet.cli.lab.daemons import Daemon
 
 LAPTOP = "attacker"
 """The shared lab's host without daemons."""
@@ -74,6 +77,20 @@ def test_listeners_on_the_tasks_address_and_on_ipv6_loopback_are_reached(swarm):
     for port, bound in ((81, address(task)), (82, "::1")):
         with forwarding(swarm.lab, "m1", "db.1", port) as forward:
             assert greeting(swarm, "m1", forward)[1] == bound
+
+
+def test_ended_connections_leave_no_descriptors_in_the_worker(swarm):
+    (task,) = swarm.running_tasks("db")
+    descriptors = Daemon.on(swarm.lab, task["Node"]).process() / "fd"
+    before, count = len(os.listdir(descriptors)), 20
+    burst = f"""
+import socket, sys
+for each in [socket.create_connection(("127.0.0.1", sys.argv[1])) for _ in range({count})]:
+    assert each.recv(1)
+"""
+    with forwarding(swarm.lab, "m1", "db", 80) as forward:
+        swarm.lab.run("m1", ["python3", "-c", burst, str(forward.port)]).check_returncode()
+        eventually(lambda: len(os.listdir(descriptors)) < before + count // 2, "the descriptors are closed")
 
 
 def test_read_only_client_is_refused_before_it_listens(swarm, tmp_path):

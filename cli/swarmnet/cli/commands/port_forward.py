@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import re
 from typing import Final
 
@@ -42,6 +43,7 @@ def port_forward(session: Session, service: str, ports: str) -> None:
     check_supported(session.manager.GetCluster(GetClusterRequest()).cluster, Feature.PORT_FORWARD)
     list(session.manager.ExecSession([ExecInput(spec=ExecSpec(ref=service, port=port, check_only=True))]))
     session.close()
+    gc.set_threshold(2_000)  # the entry point's threshold suits short commands
     asyncio.run(serve(session.client(), local, ExecSpec(ref=service, port=port)))
 
 

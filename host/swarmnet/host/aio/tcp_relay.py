@@ -10,6 +10,7 @@ import asyncio
 import os
 import socket
 import struct
+import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, TypeAlias
@@ -27,6 +28,15 @@ _RESET_DELAY_S: Final = 1.0
 def reset_on_close(sock: socket.socket, *, enabled: bool = True) -> None:
     """Make the kernel reset the connection when the socket closes, even if this process is killed."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", enabled, 0))
+
+
+async def _free_on_error(direction: Callable[[], Awaitable[None]]) -> None:
+    """Run a direction, and keep its data out of tracebacks, which workers rarely collect."""
+    try:
+        await direction()
+    except BaseException as error:
+        traceback.clear_frames(error.__traceback__)
+        raise
 
 
 class TcpRelay:
@@ -61,7 +71,7 @@ class TcpRelay:
     async def run(self) -> None:
         """Relay until both directions have ended and are delivered. Raise OSError after a reset."""
         await self._send(Segment(credit=FORWARD_WINDOW_BYTES))
-        directions = asyncio.create_task(self._read()), asyncio.create_task(self._write())
+        directions = [asyncio.create_task(_free_on_error(each)) for each in (self._read, self._write)]
         outcomes = asyncio.gather(*directions), self._overrun
         try:
             done, _ = await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
@@ -69,6 +79,7 @@ class TcpRelay:
                 each.result()
         finally:
             await cancel_and_wait(*directions, *outcomes)
+            self._pending.clear()  # an error's traceback may keep this object for a long time
         reset_on_close(self._sock, enabled=False)
 
     async def _read(self) -> None:
@@ -84,9 +95,12 @@ class TcpRelay:
     async def _write(self) -> None:
         written = 0
         while not self._is_shut_down:
-            await self._received.wait()
-            self._received.clear()
-            data, self._pending, is_last = self._pending, bytearray(), self._peer_ended
+            if not self._pending and not self._peer_ended:
+                self._received.clear()
+                await self._received.wait()
+            data = self._pending[:_CHUNK_BYTES]
+            del self._pending[:_CHUNK_BYTES]
+            is_last = self._peer_ended and not self._pending
             try:
                 await self._loop.sock_sendall(self._sock, data)
                 if is_last:

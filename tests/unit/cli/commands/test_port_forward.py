@@ -229,6 +229,31 @@ async def test_end_that_exceeds_the_window_is_cut_off(path):
             await relay.run()
 
 
+async def test_reset_that_a_write_saw_first_is_not_passed_on_as_an_end(path):
+    sent = asyncio.Queue()
+    with socket.create_connection(path.server.getsockname()) as sock:
+        reset(await path.accept())
+        with pytest.raises(ConnectionResetError):
+            sock.sendall(bytes(16 << 20))
+        sock.setblocking(False)
+        relay = TcpRelay(sock, sent.put)
+        relay.take(Segment(credit=FORWARD_WINDOW_BYTES))
+        with pytest.raises(ConnectionResetError):
+            await relay.run()
+    assert sent.get_nowait().credit
+    assert sent.empty()
+
+
+async def test_data_that_is_unsent_when_the_session_ends_still_arrives(path):
+    path.server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
+    client, task = await path.connect()
+    task.shutdown(socket.SHUT_WR)
+    await loop().sock_sendall(client, bytes(10_000))
+    client.shutdown(socket.SHUT_WR)
+    await until(lambda: not path.worker._jobs)
+    assert len(await read_all(task)) == 10_000
+
+
 async def test_closed_port_is_reported(path):
     path.server.close()
     with pytest.raises(ConnectionResetError):

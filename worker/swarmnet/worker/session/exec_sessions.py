@@ -154,17 +154,19 @@ class _Relay:
         try:
             await cancel_and_wait(self._running)
         finally:
+            # gRPC keeps the connection until the call is freed, and an error's traceback refers to self.
+            self._call = None
             await self._program.close()
 
     async def _send(self, output: ExecOutput) -> None:
-        if self._has_reader:
-            try:
-                async with self._write_lock:
+        async with self._write_lock:
+            if self._has_reader:
+                try:
                     await self._call.write(output)
-            except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                self._has_reader = False
-            else:
-                return
+                except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                    self._has_reader = False
+                else:
+                    return
         await asyncio.sleep(_DISCARD_PAUSE_S)
 
     async def _receive(self) -> None:

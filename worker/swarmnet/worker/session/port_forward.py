@@ -47,6 +47,7 @@ class ForwardedConnection:
 
     async def close(self) -> None:
         self._sockets.close()
+        self._relay = None  # breaks a reference cycle
 
     async def _connect(self) -> socket.socket:
         """Connect to loopback, or else to an address to which the task has bound the port."""
