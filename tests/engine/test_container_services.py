@@ -97,6 +97,18 @@ def test_containers_and_processes_reach_each_other(swarm: tuple[Swarm, Engine]) 
     eventually(lambda: not engine.docker("ps", "-aq"), "the containers are gone")
 
 
+def test_run_forwards_a_signal_to_its_container(swarm: tuple[Swarm, Engine]) -> None:
+    cli, engine = swarm
+    cli.ask("network create --attachable signals")
+    script = "trap 'echo bye; exit 7' TERM; echo up; while :; do sleep 1; done"
+    argv = ["sh", "-c", f'echo $$; exec swarmnet run --network signals {IMAGE} sh -c "{script}"']
+    with cli.lab.popen(_HOST, argv, stdout=subprocess.PIPE) as run:
+        pid, first = int(run.stdout.readline()), run.stdout.readline()
+        cli.lab.run(_HOST, ["sh", "-c", f"kill {pid}"])
+        assert (first, run.stdout.read(), run.wait()) == (b"up\n", b"bye\n", 7)
+    eventually(lambda: not engine.docker("ps", "-aq"), "the containers are gone")
+
+
 def test_private_image_is_pulled_and_stats_cover_containers_and_processes(
     swarm: tuple[Swarm, Engine], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
