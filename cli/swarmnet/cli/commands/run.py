@@ -19,6 +19,8 @@ from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import env_file_option, read_environment, without_dashes
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import Internal, InvalidArgument, Unavailable
+from swarmnet.core.limits import STOP_GRACE_PERIOD_S
+from swarmnet.core.text.timestamps import seconds
 
 
 def _single_network(_: click.Context, __: click.Parameter, networks: tuple[str, ...]) -> str:
@@ -66,7 +68,8 @@ def run(
     if spec.ListFields():
         attach_request.spec.CopyFrom(spec)
     attach_request.run_id = os.urandom(16).hex()
-    with SignalForwarder(daemon, attach_request.run_id):
+    grace_s = seconds(spec.stop_grace_period) if spec.HasField("stop_grace_period") else STOP_GRACE_PERIOD_S
+    with SignalForwarder(daemon, attach_request.run_id, grace_s):
         _show_and_exit(daemon.attach(attach_request))
 
 

@@ -24,11 +24,12 @@ _MAX_INTERRUPTS: Final = 3
 class SignalForwarder:
     """A context in which this process's signals go to the command with `run_id`.
 
-    A signal that cannot be forwarded ends this process, and the worker then stops the command.
+    A signal that cannot be forwarded ends this process, and the worker then stops the command. So does a
+    SIGTERM that the command outlives by `grace_s`: scripts and `timeout` send only one.
     """
 
-    def __init__(self, worker: Daemon, run_id: str) -> None:
-        self._worker, self._run_id = worker, run_id
+    def __init__(self, worker: Daemon, run_id: str, grace_s: float) -> None:
+        self._worker, self._run_id, self._grace_s = worker, run_id, grace_s
         self._caught: SimpleQueue[signal.Signals | None] = SimpleQueue()
         self._interrupts = 0
         self._failed = False
@@ -66,13 +67,17 @@ class SignalForwarder:
             try:
                 self._worker.send_signal(request)
             except SwarmnetError as error:
-                # The command may have just ended, with its last output still on the way.
-                if not self._closed.wait(_LAST_OUTPUT_S):
-                    self._give_up(number, error)
+                self._give_up_after(0, number, f"{number.name} was not forwarded: {error.message}")
                 return
+            if number is signal.SIGTERM:
+                arguments = self._grace_s, number, f"it still runs {self._grace_s:g} s after SIGTERM"
+                threading.Thread(target=self._give_up_after, args=arguments, daemon=True).start()
 
-    def _give_up(self, number: signal.Signals, error: SwarmnetError) -> None:
+    def _give_up_after(self, delay_s: float, number: signal.Signals, reason: str) -> None:
+        # The command may have just ended, with its last output still on the way.
+        if self._closed.wait(delay_s + _LAST_OUTPUT_S):
+            return
         self._failed = True
         with suppress(OSError):  # the terminal may be gone
-            echo(f"Stopping the command, because {number.name} was not forwarded: {error.message}", err=True)
+            echo(f"Stopping the command, because {reason}", err=True)
         os.kill(os.getpid(), number)

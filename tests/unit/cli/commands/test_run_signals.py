@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def started(host):
+def started(host, request):
     """Yield a fake worker, and a `run` under nohup whose command never ends."""
     worker, over = host.worker(), threading.Event()
 
@@ -25,7 +25,8 @@ def started(host):
         over.wait()
 
     worker.pieces = events()
-    argv = ["nohup", sys.executable, "-m", "swarmnet.cli", "run", "--network", "net", "host"]
+    grace = f"--stop-grace-period={getattr(request, 'param', '1h')}"
+    argv = ["nohup", sys.executable, "-m", "swarmnet.cli", "run", "--network", "net", grace, "host"]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as run:
         try:
             assert run.stdout.readline() == b"up\n"
@@ -45,6 +46,15 @@ def test_third_interrupt_ends_run_and_an_ignored_signal_is_not_forwarded(started
         assert received.get(timeout=TIMEOUT_S) == number
     run.terminate()
     assert run.wait(TIMEOUT_S) == -signal.SIGTERM
+
+
+@pytest.mark.parametrize("started", ["1s"], indirect=True)
+def test_one_sigterm_ends_run_after_the_grace_period(started):
+    worker, run = started
+    worker.answers["Signal"] = [local.SignalResponse()]
+    run.terminate()
+    assert run.wait(TIMEOUT_S) == -signal.SIGTERM
+    assert b"still runs 1 s after SIGTERM" in run.stderr.read()
 
 
 def test_signal_ends_run_if_the_worker_is_older(started):
