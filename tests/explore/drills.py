@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 
 from tests.explore import workload
 from tests.explore.actions.action import ACTIONS, Dice
-from tests.explore.actions.services import draw_replacement
-from tests.explore.model.state import DATA_FOLDER, SERVICES, STACK, Model, Service
+from tests.explore.actions.services import draw_addresses, draw_replacement
+from tests.explore.model.state import DATA_FOLDER, SERVICES, STACK, Model, Service, require
 
 Drill = Callable[[Dice, Model], Iterator[str]]
 
@@ -79,6 +79,30 @@ def drain(dice: Dice, model: Model) -> Iterator[str]:
     yield dice.pick([f"task crash {name} 0", f"service update {name} --force"])
 
 
+def hand_over(dice: Dice, model: Model) -> Iterator[str]:
+    """Move a fixed address off a lost worker that returns with its task, and update it during a reboot."""
+    network, host = dice.pick(model.networks), dice.pick(model.setup.remote_workers)
+    name, client = dice.sample(SERVICES, 2)
+    rule = f"node.hostname=={host}"
+    words = f"--network=name={network}"
+    if network in model.services.get(name, Service()).fixed.values():
+        yield f"service update {name} --replicas=1 --constraint-add={rule} --allow-from-add=*"
+    else:
+        require(fixed := draw_addresses(dice, model, network))
+        yield from [f"service rm {name}"] * (name in model.services)
+        yield f"service create {name} {words}{fixed} --constraint={rule} --allow-from=* --check-port"
+    yield from [f"service rm {client}"] * (client in model.services)
+    yield f"service create {client} {words} --mode=global --allow-from=* --check-port"
+    yield from ("settle", f"service update {name} --constraint-rm={rule}", "check")
+    others = dice.pick([model.setup.manager_hosts, [each for each in model.setup.hosts if each != host]])
+    cut = f"partition {host} {','.join(others)} both"
+    yield dice.pick([cut, cut, f"pause {host} worker", f"kill {host} worker"])
+    yield from (f"silent {host}", "wait 4", "check")
+    yield f"{dice.pick(['power-off', 'shutdown'])} {dice.pick(model.setup.remote_workers)}"
+    yield f"service update {name} {dice.pick(['--force', '--replicas=0'])}"
+    yield from (f"address contest {name}", f"service rollback {name}")
+
+
 def retire(dice: Dice, model: Model) -> Iterator[str]:
     """Remove a service that has neighbours, and leave its name unused through a check."""
     yield f"service rm {dice.pick(e for e in workload.neighbours(model) if e[0] in SERVICES)[0]}"
@@ -132,6 +156,6 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
     if model.setup.esp:  # these seeds are few and slow, so their drills come early
         return [(0, rotate_twice), (0, restart_alone), (min(1, rounds - 1), revoke)]
     early = (0, reverse), (dice.randrange(min(rounds, 3)), restart_alone)  # they need the opening's settings
-    others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire, overlap
+    others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire, overlap, hand_over
     others += (repair_alone,) * (not model.setup.emulated)
     return [*early, *((dice.randrange(rounds), each) for each in others)]

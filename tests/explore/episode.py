@@ -28,6 +28,7 @@ from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Traffic
 from tests.explore.driver.wire import Wire
 from tests.explore.invariants import (
+    addresses,
     balancing,
     bystanders,
     cluster,
@@ -49,6 +50,7 @@ from tests.explore.model.state import DOCKER_CONTAINERS, UNABLE_HOST, Model
 from swarmnet.lab import Lab
 
 INVARIANTS: Final = (
+    addresses.fixed_addresses_stay_with_their_service,
     naming.ended_tasks_have_no_names,
     packets.names_resolve,
     naming.every_form_resolves,
@@ -61,6 +63,7 @@ INVARIANTS: Final = (
     reports.policy_check_is_true,
     bystanders.bystanders_keep_running,
     bystanders.bystanders_keep_connecting,
+    addresses.fixed_addresses_reach_the_current_task,
     bystanders.bystanders_keep_resolving,
     bystanders.lasting_losses_show_in_status,
     bystanders.ended_endpoints_stay_gone,

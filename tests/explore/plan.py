@@ -22,6 +22,7 @@ from typing import Final, Self
 from tests.explore import drills, workload
 from tests.explore.actions import (  # noqa: F401  they register
     absences,
+    addresses,
     cluster,
     containers,
     docker,
@@ -44,6 +45,7 @@ from tests.explore.actions import (  # noqa: F401  they register
 )
 from tests.explore.actions.action import ACTIONS, Action, Dice
 from tests.explore.costs import cost_s
+from tests.explore.model.addresses import require_free
 from tests.explore.model.state import Changes, Inapplicable, Model, Setup, require
 
 CHECK: Final = "check"
@@ -121,6 +123,8 @@ def after(model: Model, line: str) -> Model:
         action.expect(model, *words)
         cluster.constrain(before, action.verb, model)
     model.validate()
+    if not line.startswith(cluster.Restore.verb):  # a backup brings its own assignments
+        require_free(before, model)
     return model
 
 

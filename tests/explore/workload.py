@@ -144,8 +144,10 @@ def dense_opening(dice: Dice, model: Model) -> Iterator[str]:
     server, client, peer, hermit = dice.sample(SERVICES, 4)
     shared = "--attachable --opt=policy=enforce" + " --opt=encrypted" * model.setup.esp
     lanes = " --opt=lanes=2" * model.setup.esp
+    subnets = f"--subnet=10.5{inner[1]}.0.0/24 --ip-range=10.5{inner[1]}.0.0/27"
+    fixed = f",ip=10.5{inner[1]}.0.4" * (not model.outdated)
     yield f"network create {near} {shared} --subnet=10.5{near[1]}.0.0/27 --subnet=fd00:5{near[1]}::/64"
-    yield from (f"network create {far} {shared}{lanes}", f"network create {inner} --internal")
+    yield from (f"network create {far} {shared}{lanes}", f"network create {inner} --internal {subnets}")
 
     def publish(number: int, protocol: str, mode: str, address: str, source: str) -> str:
         return (
@@ -168,11 +170,11 @@ def dense_opening(dice: Dice, model: Model) -> Iterator[str]:
         + publish(8081, one, "host", "default", OUTSIDE_ADDRESS)
         + f" {egress} --allow-to=*.pool.test:80" * (not model.setup.emulated)
     )
+    yield f"service create {hermit} --network=name={inner},alias=y{fixed}"
     yield (
         f"service create {peer} --replicas=2 {member} --network=name={inner} --network=name={far},alias=x "
         f"--endpoint-mode=dnsrr --allow-from={peer}"
     )
-    yield f"service create {hermit} --network=name={inner},alias=y"
     yield f"network update {near} --allow-from-add={server}:{one}"
     yield f"container connect b1 {dice.pick(model.setup.workers)} {near}"
 

@@ -34,6 +34,7 @@ class CreateNetwork(Action):
             match [option, *value.split("=")]:
                 case ["subnet", cidr]:
                     network.ranges.append(cidr)
+                    network.subnets.append(cidr)
                 case ["ip-range", cidr]:
                     network.ranges[-1] = cidr
                 case ["gateway", address] | ["aux-address", _, address]:
@@ -70,7 +71,7 @@ def _draw_addresses(dice: Dice, model: Model, number: str) -> list[str]:
     choices += [f"--subnet={prefix}.0/29 --subnet={prefix}.32/27"]
     choices += choices[2:3] * 3 * model.setup.engine  # for fixed addresses
     if dice.uses("ipv6"):
-        choices += [f"--subnet={prefix}.0/27 {ipv6}"] * 2 + [ipv6] * (not model.setup.emulated)
+        choices += [f"{each} {ipv6}" for each in choices[1:3]] + [ipv6] * (not model.setup.emulated)
     return dice.pick(choices).split()
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from tests.explore.actions import rules
 from tests.explore.actions.action import Action, Dice, fields, options
+from tests.explore.model.addresses import candidates, is_free, with_pair
 from tests.explore.model.state import (
     ALIASES,
     DATA_FOLDER,
@@ -48,11 +49,32 @@ _SHORT_WAITS: Final = ("--restart-delay=1s", "--update-monitor=1s", "--rollback-
 _RESTART_POLICIES: Final = ("max-attempts=1", "max-attempts=2", "condition=none", "condition=on-failure")
 
 
+def address_field(address: str) -> str:
+    return f"{'ip6' if ':' in address else 'ip'}={address}"
+
+
+def draw_addresses(dice: Dice, model: Model, network: str, serial: int = 0) -> str:
+    """Return the end of a `--network` value that fixes free addresses, or an empty string if none is."""
+    free = [each for each in candidates(model.networks[network]) if is_free(model, network, each, serial)]
+    chosen = with_pair(model.networks[network], dice.pick(free)) if free else ()
+    return "".join(f",{address_field(each)}" for each in chosen)
+
+
 # Each aspect returns the options of `service update` that change it at random.
 def _network(dice: Dice, model: Model, service: Service) -> str:
     if (name := dice.pick(model.networks)) in service.networks:
         return f"--network-rm={name}"
     return f"--network-add=name={name}" + (f",alias={dice.pick(ALIASES)}" if dice.chance(0.4) else "")
+
+
+def _address(dice: Dice, model: Model, service: Service) -> str:
+    """Fix, change or release the addresses on one network."""
+    name = dice.pick(model.networks)
+    fixed = draw_addresses(dice, model, name, service.serial) * dice.chance(0.8)
+    if not (fixed or name in service.fixed.values()):
+        return ""
+    words = f"--network-rm={name} " * (name in service.networks) + f"--network-add=name={name}{fixed}"
+    return words + " --replicas=1" * (service.replicas != 0)
 
 
 def _port(dice: Dice, model: Model, service: Service) -> str:
@@ -92,6 +114,8 @@ def _egress(dice: Dice, model: Model, service: Service) -> str:
 
 
 def _replicas(dice: Dice, _model: Model, service: Service) -> str:
+    if service.fixed:
+        return f"--replicas={1 - service.replicas}"
     return "" if service.replicas is None else f"--replicas={dice.pick([0, 1, 2, 2, 3, 3, 4])}"
 
 
@@ -119,6 +143,7 @@ def _stateful(_dice: Dice, _model: Model, service: Service) -> str:
 
 _ASPECTS: Final[dict[Callable[[Dice, Model, Service], str], tuple[float, str]]] = {
     _network: (2, ""),
+    _address: (1.5, "fixed addresses"),
     _port: (3, "ports"),
     _sources: (3, "policy"),
     _egress: (2, "egress"),
@@ -139,7 +164,8 @@ def _draw_options(dice: Dice, model: Model, service: Service, count: int) -> lis
 
 
 def _apply(service: Service, words: Sequence[str]) -> None:
-    for option, value in options(words):
+    # The command removes networks before it adds any, whatever the order of its options.
+    for option, value in sorted(options(words), key=lambda each: each[0] != "network-rm"):
         if option.startswith("allow-"):
             rules.edit(service.allow_from if "from" in option else service.allow_to, option, value)
         elif option.startswith("network"):
@@ -182,10 +208,12 @@ _SETTINGS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
 def _apply_network(service: Service, option: str, value: str) -> None:
     if option == "network-rm":
         require(service.networks.pop(value, None) is not None)
+        service.fixed = {address: each for address, each in service.fixed.items() if each != value}
     else:
         given = fields(value)
         require(given["name"] not in service.networks)
         service.networks[given["name"]] = given.get("alias", "")
+        service.fixed |= {given[each]: given["name"] for each in ("ip", "ip6") if each in given}
 
 
 def _apply_port(service: Service, option: str, value: str) -> None:
@@ -205,7 +233,7 @@ def _task_spec(service: Service) -> object:
     """Return the settings whose change may replace tasks (docs/services.md, "Rolling updates")."""
     ports = {key: replace(each, source="") for key, each in service.ports.items() if each.host_mode}
     in_mesh = len(ports) < len(service.ports)
-    return list(service.networks.items()), ports, in_mesh, service.forced
+    return list(service.networks.items()), ports, in_mesh, service.forced, service.fixed
 
 
 def _store(model: Model, name: str, new: Service) -> None:

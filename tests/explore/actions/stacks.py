@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Final
 
 from tests.explore.actions import rules
 from tests.explore.actions.action import Action, Dice, require_calm
-from tests.explore.actions.services import CreateService, RemoveService, _store, draw_mesh_port, new_service
+from tests.explore.actions.services import (
+    CreateService,
+    RemoveService,
+    _store,
+    draw_addresses,
+    draw_mesh_port,
+    new_service,
+)
 from tests.explore.model.state import ALIASES, STACK, Model, Port, Service, require
 
 if TYPE_CHECKING:
@@ -35,9 +42,11 @@ def _entries(words: Sequence[str]) -> dict[str, list[str]]:
 
 
 def _draw_entry(dice: Dice, model: Model, key: str) -> list[str]:
+    network = dice.pick(model.networks)
+    fixed = draw_addresses(dice, model, network) * dice.chance(0.5, "fixed addresses")
     drawn = {
-        "--network": f"name={dice.pick(model.networks)}",
-        "--replicas": dice.pick([1, 2, 2, 3]),
+        "--network": f"name={network}{fixed}",
+        "--replicas": 1 if fixed else dice.pick([1, 2, 2, 3]),
         "--allow-from": rules.draw_source(dice),
         "--publish": draw_mesh_port(dice, model) if dice.chance(0.5, "ports") else "",
         "--revision": dice.randint(1, 9),

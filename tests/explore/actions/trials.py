@@ -1,4 +1,4 @@
-"""Trials of scheduling, updates, restarts and names, on services of their own. Most seeds run each once."""
+"""Trials of scheduling, updates, restarts, names and clients, on services of their own."""
 
 from __future__ import annotations
 
@@ -66,4 +66,19 @@ class TryNames(_Trials):
         return {"name trials": len(SCRIPTS)}
 
 
-VERBS: Final = (TryPlacement.verb, TryPacing.verb, TryNames.verb)
+class TryClients(_Trials):
+    """`trial clients SEED` runs the scripts of invariants/clients.py."""
+
+    verb = "trial clients"
+
+    def perform(self, swarm: Swarm, seed: str) -> dict[str, int]:
+        from tests.explore.driver import trials
+        from tests.explore.invariants.clients import SCRIPTS
+
+        swarm.settle()
+        trials.run(swarm, SCRIPTS, seed, at_once=len(SCRIPTS))
+        return {"client trials": len(SCRIPTS)}
+
+
+VERBS: Final = (TryPlacement.verb, TryPacing.verb, TryNames.verb, TryClients.verb)
+"""Most seeds run each once."""

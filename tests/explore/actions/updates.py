@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from tests.explore.actions.action import Action, Dice
+from tests.explore.actions.action import Action, Dice, require_calm
 from tests.explore.actions.services import PORT_CHECK, _store
 from tests.explore.model.state import EngineState, Kind, Model, require
 
@@ -82,3 +82,22 @@ class RollService(Action):
         return {
             requests.ANSWERED: requests.none_may_fail(swarm, "start_first_loses_no_request", routes, update)
         }
+
+
+class ForwardPort(Action):
+    """`service forward NAME` replaces the tasks under a `port-forward`, to which no policy applies."""
+
+    verb, weight, feature = "service forward", 1.5, "health"
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        yield f"{self.verb} {dice.pick(model.services)}"
+
+    def expect(self, model: Model, name: str) -> None:
+        require_calm(model)
+        require((service := model.services.get(name)) and service.checks_port and model.task_count(service))
+        _store(model, name, replace(service, forced=model.next_serial()))
+
+    def perform(self, swarm: Swarm, name: str) -> dict[str, int]:
+        from tests.explore.driver import forwards
+
+        return {"forwarded connections": forwards.forward_across_update(swarm, name)}

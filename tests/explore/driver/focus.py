@@ -11,7 +11,7 @@ from tests.explore.driver.phases import Phases
 from tests.explore.driver.swarm import Swarm
 from tests.explore.model.access import Verdict
 from tests.explore.model.names import Lookup, rare_lookups
-from tests.explore.model.routes import Route
+from tests.explore.model.routes import Flow, Route, all_routes
 from tests.explore.model.state import ATTACHED, Kind
 
 Target = Route | Lookup
@@ -29,6 +29,10 @@ class Focus:
             one: e.id for e in swarm.placement.endpoints for each in e.addresses.values() for one in each
         }
         self._rare = [each for each in rare_lookups(swarm.model, swarm.placement) if all(each.answers)]
+        self._fixed = swarm.model.holders()
+        routes = all_routes(swarm.model, swarm.placement) if self._fixed else ()
+        direct = (each for each in routes if each.address in self._fixed and each.flow is Flow.NEW)
+        self._to_fixed = [each for each in direct if each.verdict(swarm.model).passes]
         self._obsolete: list[Lookup] = []
         self._is_moot = cache(self._find_moot)
         self._near: dict[tuple[str, str], list[list[Target]]] = {}
@@ -44,6 +48,8 @@ class Focus:
             ]
         if self._rare:
             yield self._draw(self._rare)
+        if self._to_fixed:
+            yield from (self._draw(self._to_fixed) for _ in range(2))
         if self._obsolete and random.random() < 0.3:  # for `ended_endpoints_stay_gone`
             yield random.choice(self._obsolete)
         for group in filter(None, groups):
@@ -92,5 +98,5 @@ class Focus:
             each.kind is Kind.OFF and each.host in (target.source.host, target.via) for each in model.faults
         ):
             return True
-        has_ended = all(each.id in self._ended for each in target.servers)
+        has_ended = target.address not in self._fixed and all(e.id in self._ended for e in target.servers)
         return has_ended or target.verdict(model) is Verdict.UNDEFINED

@@ -7,12 +7,14 @@ import os
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
 from tests.explore.driver.swarm import Swarm
 from tests.explore.model.causes import Life
+from tests.explore.model.handovers import Sighting
 from tests.explore.model.state import Placement
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -53,6 +55,7 @@ class Observer:
         """The tasks of earlier rounds that the managers still list."""
         self._exits: dict[str, tuple[float, float]] = {}
         """The times between which each task's process ended."""
+        self._sightings: list[Sighting] = []
         for each in (self._run, self._watch_processes):
             threading.Thread(target=each, daemon=True).start()
 
@@ -78,6 +81,12 @@ class Observer:
                 times["alive"] -= life.stop_s
             lives[id_] = replace(life, **times)
         return lives
+
+    def take_sightings(self) -> list[Sighting]:
+        """Return the users of fixed addresses at each poll since the last call."""
+        with self._lock:
+            sightings, self._sightings = self._sightings, []
+        return sightings
 
     def take_load(self) -> float:
         """Return the highest load average for each CPU since the last call."""
@@ -130,16 +139,14 @@ class Observer:
         began = time.monotonic()
         listed = api.ListTasks(control.ListTasksRequest()).tasks
         tasks = [each for each in listed if each.state <= types.TASK_STATE_RUNNING]
-        owners = [(each, task.node_id) for task in tasks for each in task.attachments]
-        services = api.ListServices(control.ListRequest()).services
-        owners += [(each, "") for view in services for each in view.service.virtual_addresses]
+        uses = list(_uses(tasks, api.ListServices(control.ListRequest()).services))
+        fixed, now = self._swarm.model.holders(), time.monotonic()
+        self._sightings += (Sighting(each, user, began, now) for each, user, _ in uses if each in fixed)
         if any(each.node_id not in self._hosts for each in tasks if each.node_id):
             self._hosts |= {
                 e.node.meta.id: e.node.hostname for e in api.ListNodes(control.ListNodesRequest()).nodes
             }
-        holders = {
-            one.split("/")[0]: node for each, node in owners for one in (each.address, each.address_v6)
-        }
+        holders = {address: node for address, _, node in uses}
         for address in self._holders.keys() - holders.keys():
             host = self._hosts.get(self._holders[address], "")
             self._vacancies[address].append(Vacancy(time.monotonic(), math.inf, host))
@@ -154,3 +161,13 @@ class Observer:
             }
         )
         self._holders, self._polled_at = holders, began
+
+
+def _uses(
+    tasks: Iterable[types.Task], views: Iterable[control.ServiceView]
+) -> Iterator[tuple[str, str, str]]:
+    """Yield each address with its user and node."""
+    users = [(e.attachments, e.spec.name if e.service_id else "a container", e.node_id) for e in tasks]
+    users += [(e.service.virtual_addresses, f"the virtual IP of {e.service.spec.name}", "") for e in views]
+    for items, user, node in users:
+        yield from ((one.split("/")[0], user, node) for e in items for one in (e.address, e.address_v6))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from tests.explore.actions.action import fields, options
 from tests.explore.actions.services import PORT_CHECK
@@ -15,12 +16,23 @@ from tests.explore.model.state import STACK, TARGET_PORTS, Service
 
 
 def deploy(swarm: Swarm, services: dict[str, Service], *, prune: bool) -> None:
-    content = {
-        "services": {key: _entry(swarm, f"{STACK}_{key}", each) for key, each in services.items()},
-        "networks": {name: {"external": True} for each in services.values() for name in each.networks},
-    }
-    (file := swarm.lab.folder / "stack.yml").write_text(json.dumps(content).replace("$", "$$"))
+    file = write(swarm, {key: _entry(swarm, f"{STACK}_{key}", each) for key, each in services.items()})
     swarm.command("stack", "deploy", "--detach=true", f"--compose-file={file}", *["--prune"] * prune, STACK)
+
+
+def write(swarm: Swarm, entries: dict[str, dict]) -> Path:
+    networks = {name: {"external": True} for each in entries.values() for name in each["networks"]}
+    content = {"services": entries, "networks": networks}
+    (file := swarm.lab.folder / "stack.yml").write_text(json.dumps(content).replace("$", "$$"))
+    return file
+
+
+def idle_entry(network: str, *fixed: str) -> dict[str, object]:
+    return {"image": "host", "command": ["sleep", "9999"], "networks": {network: _address_keys(fixed)}}
+
+
+def _address_keys(fixed: Iterable[str]) -> dict[str, str]:
+    return {f"ipv{6 if ':' in each else 4}_address": each for each in fixed}
 
 
 @contextmanager
@@ -44,7 +56,7 @@ def _entry(swarm: Swarm, name: str, service: Service) -> dict[str, object]:
         "command": [*arguments[image_at + 1 :], *map(str, TARGET_PORTS)],
         "environment": [f"REVISION={service.revision}", *(e for option, e in given if option == "env")],
         "volumes": [mount | {"read_only": True}],
-        "networks": list(service.networks),
+        "networks": dict.fromkeys(service.networks, _address_keys(service.fixed)),  # there is only one
         "ports": [f"{key.number}:{each.target}/{key.protocol}" for key, each in service.ports.items()],
         "healthcheck": {"test": check.pop("cmd"), **check},
         "deploy": {

@@ -22,6 +22,7 @@ from tests.explore.model.state import (
     ENGINE_HOST,
     OUTSIDE,
     OUTSIDE_ADDRESS,
+    SWARM_PORT,
     TARGET_PORTS,
     Endpoint,
     Model,
@@ -89,6 +90,12 @@ class Swarm:
         return run_cli(
             words, run_dir=str(self.lab.run_dir(on or self.model.serving_manager())), context="default"
         )
+
+    def attempt_remotely(self, credentials: str, *words: str) -> Result:
+        """Run `swarmnet` with the client certificate in that folder."""
+        files = {"cacert": "ca.pem", "cert": "cert.pem", "key": "key.pem"}
+        host = f"{self.model.address(self.model.serving_manager())}:{SWARM_PORT}"
+        return run_cli(words, host=host, **{key: f"{credentials}/{each}" for key, each in files.items()})
 
     def command(self, *words: str, on: str = "") -> str:
         """Run a command that the manual accepts, and return its output."""

@@ -38,26 +38,40 @@ class Trial:
         self.nodes = {each.hostname: each for each in nodes if each.role == types.ROLE_WORKER}
         self.listed: Sequence[types.Task] = ()
         """All tasks of the swarm at the last poll."""
-        self._names: list[str] = []
+        self.names: list[str] = []
+        """The services to remove at the end."""
+        self._networks: list[str] = []
         self._commands: list[str] = []
         self.waits = self._follow(script)
 
     def _follow(self, script: Script) -> Waits:
         yield from script(self)
-        self.command("service", "rm", *self._names)
-        yield from self.until("no tasks", lambda: not any(map(self.tasks, self._names)))
+        if self.names:
+            self.command("service", "rm", *self.names)
+        yield from self.until("no tasks", lambda: not any(map(self.tasks, self.names)))
+        for name in self._networks:
+            self.command("network", "rm", name)
 
     def command(self, *words: str) -> None:
         self._commands.append(" ".join(each for each in words if each not in _DEFAULTS))
         self.swarm.command(*words)
 
-    def create(self, options: str, program: str = IDLE) -> str:
-        self._names.append(name := f"trial-{self.promise.replace('_', '-')[:24]}{len(self._names)}")
+    def create(self, options: str, program: str = IDLE, image: str = "host") -> str:
+        self.names.append(name := f"trial-{self.promise.replace('_', '-')[:24]}{len(self.names)}")
         others = (f"--constraint=node.hostname!={each}" for each in self.nodes if each not in self.hosts)
         defaults = () if "-job" in options else _DEFAULTS  # a job has no update policy
         words = f"--name={name}", *defaults, *others, *shlex.split(options)
-        self.command("service", "create", "-d", *words, "host", "sh", "-c", program)
+        self.command("service", "create", "-d", *words, image, "sh", "-c", program)
         return name
+
+    def create_network(self, option: str) -> str:
+        self._networks.append(name := f"trial-{self.promise}{len(self._networks)}")
+        self.command("network", "create", option, name)
+        return name
+
+    def remove(self, name: str) -> None:
+        self.command("service", "rm", name)
+        self.names.remove(name)
 
     def update(self, name: str, options: str) -> None:
         self.command("service", "update", "-d", name, *options.split())
@@ -89,7 +103,7 @@ class Trial:
 
     def check(self, expected: str, holds: object) -> None:
         if not holds:
-            tasks = (each for name in self._names for each in self.tasks(name))
+            tasks = (each for name in self.names for each in self.tasks(name))
             found = [f"{e.spec.name}.{e.slot} v{e.spec_version} {self._place(e)} {e.message}" for e in tasks]
             raise Stuck(self.promise, f"expected {expected}, found {found} after {self._commands}")
 

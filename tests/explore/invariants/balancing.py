@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from math import sqrt
 from typing import Final
 
+from tests.explore.invariants.bystanders import _clock
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.invariants.packets import send
 from tests.explore.model.excuses import Harm
@@ -26,7 +27,8 @@ def only_serving_tasks_are_chosen(evidence: Evidence) -> Iterator[str]:
     """Balancers and names omit starting and stopping tasks, and balancers keep to their locality."""
     choices = Choices(evidence.round, evidence.phases.times)
     for probe in evidence.rulings():
-        yield from (f"{probe.target}: {each}" for each in choices.mistakes(probe.result()))
+        times = f"{_clock(probe.sent_at)} to {_clock(probe.finished_at)}"
+        yield from (f"{times} {probe.target}: {each}" for each in choices.mistakes(probe.result()))
 
 
 def _is_undisturbed(round_: Round, route: Route, *servers: Endpoint) -> bool:

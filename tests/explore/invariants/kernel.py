@@ -52,7 +52,7 @@ def _flaws(evidence: Evidence, endpoint: Endpoint) -> Iterator[str]:
             in_range = any(within(address, each) for each in network.ranges or ["10.0.0.0/8"])
             if container and (fixed := container.fixed.get(name)):
                 yield from [f"{endpoint} has {address} instead of {fixed}"] * (address != fixed)
-            elif not in_range or address in network.reserved:
+            elif not (in_range or address in evidence.round.model.holders()) or address in network.reserved:
                 yield f"{endpoint} has {address}, which {name} must not assign"
             if address not in mtus:
                 yield f"{endpoint} lacks its address {address} on {name}"

@@ -147,6 +147,7 @@ def running_during_silence(model: Model, service: Service, hosts: Sequence[str],
     others = set(model.eligible(service)) - silent
     if service.replicas is None:
         return len(others)
-    if service.stateful or not others or (service.volume and model.setup.isolates_manager(silent)):
+    runs_once = service.volume or service.fixed
+    if service.stateful or not others or (runs_once and model.setup.isolates_manager(silent)):
         return sum(each not in silent for each in hosts)
     return min(service.replicas, len(others)) if service.has_host_port else service.replicas

@@ -137,6 +137,9 @@ class Network:
     allow_from: set[str] = field(default_factory=set)
     mtu: int = 0
     lanes: int = 0
+    subnets: list[str] = field(default_factory=list)
+    was_used: bool = False
+    """True if the swarm may have assigned addresses from the ranges."""
 
     @property
     def has_ipv6(self) -> bool:
@@ -185,6 +188,12 @@ class Service:
     """The version of the program in a stack file."""
     restart_limit: int | None = None
     """The number of crashes after which a slot is still sure to restart."""
+    fixed: dict[str, str] = field(default_factory=dict)
+    """The network of each fixed address."""
+
+    @property
+    def may_fix_addresses(self) -> bool:
+        return self.replicas in (0, 1) and not self.start_first
 
     @property
     def has_host_port(self) -> bool:
@@ -286,6 +295,8 @@ class Changes:
     """True if a worker's MTU was lowered, which the managers may believe for a while."""
     rotating_root: bool = False
     restores: int = 0
+    fixed: dict[str, int] = field(default_factory=dict)
+    """The addresses that were fixed at any time, each with the serial of its service."""
 
     @property
     def emptied(self) -> set[str]:
@@ -378,6 +389,10 @@ class Model:
                 return name, each.ports[key]
         return "", None
 
+    def holders(self) -> dict[str, str]:
+        """Return the service of each fixed address."""
+        return {address: name for name, each in self.services.items() for address in each.fixed}
+
     def with_keys(self) -> list[str]:
         """Return the workers that may be on networks: all but those that are drained by force."""
         return [each for each in self.setup.workers if not self.drained.get(each)]
@@ -464,6 +479,15 @@ class Model:
             if in_mesh and self.ingress is None:
                 require(self.setup.esp)
                 self.ingress = Network(encrypted=True)
+        self._validate_addresses()
+
+    def _validate_addresses(self) -> None:
+        require(len(self.holders()) == sum(len(each.fixed) for each in self.services.values()))
+        for each in (each for each in self.services.values() if each.fixed):
+            require(each.may_fix_addresses and not self.outdated)
+            self.changes.fixed |= dict.fromkeys(each.fixed, each.serial)
+        for name, network in self.networks.items():
+            network.was_used |= any(name in e.networks for e in (self.workloads | self.containers).values())
 
 
 @dataclass(frozen=True, eq=False)

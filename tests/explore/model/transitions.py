@@ -5,17 +5,18 @@ The times are the tasks' own, so these rules need little allowance for a slow ma
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from math import inf
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tests.explore.model.causes import Life
-from tests.explore.model.excuses import BEFOREHAND, Harm, Path
+from tests.explore.model.excuses import BEFOREHAND, NEWS_S, Harm, Path
 from tests.explore.model.history import Round
 from tests.explore.model.judge import Judge, Result
 from tests.explore.model.names import Lookup
 from tests.explore.model.routes import Route
+
+_SYN_RETRY_S: Final = 1.0
 
 
 class Times(NamedTuple):
@@ -28,31 +29,59 @@ class Times(NamedTuple):
 class Choices:
     def __init__(self, round_: Round, times: Mapping[str, Times]) -> None:
         self._round, self._times, self._judge = round_, times, Judge(round_)
-        uses = Counter(one for each in round_.lives.values() for one in each.addresses)
+        self._holders: dict[str, list[Life]] = {}
+        """The tasks that had each address in turn."""
+        for life in round_.lives.values():
+            for address in life.addresses:
+                self._holders.setdefault(address, []).append(life)
         for placement in (round_.before, round_.after):
-            uses.update(one for e in placement.virtual_ips.values() for each in e.values() for one in each)
-        self._holders = {one: e for e in round_.lives.values() for one in e.addresses if uses[one] == 1}
+            for address in (
+                one for e in placement.virtual_ips.values() for each in e.values() for one in each
+            ):
+                self._holders.pop(address, None)
 
     def mistakes(self, result: Result) -> Iterator[str]:
-        for task in self._chosen(result):
-            unchecked, signalled = self._times.get(task.id, Times())
-            name = f"{task.id}@{task.host}"
-            if task.checks_port and result.finished < unchecked:
-                yield f"gets {name} {unchecked - result.finished:.1f} s before its first health check"
-            if signalled < result.sent and signalled + self._withdrawal_s(task, result) < result.sent:
-                yield f"gets {name} {result.sent - signalled:.1f} s after its stop signal"
-            if isinstance(result.target, Route) and self._ignores_locality(task, result):
-                yield f"gets {name} instead of a task on its node"
+        for tasks in self._chosen(result):
+            if all(found := [list(self._mistakes(each, result)) for each in tasks]):
+                yield from (one for each in found for one in each)
 
-    def _chosen(self, result: Result) -> list[Life]:
+    def _mistakes(self, task: Life, result: Result) -> Iterator[str]:
+        unchecked, signalled = self._times.get(task.id, Times())
+        name = f"{task.id}@{task.host}"
+        if task.checks_port and result.finished < unchecked:
+            yield f"gets {name} {unchecked - result.finished:.1f} s before its first health check"
+        if signalled < result.sent and signalled + self._withdrawal_s(task, result) < result.sent:
+            yield f"gets {name} {result.sent - signalled:.1f} s after its stop signal"
+        if isinstance(result.target, Route) and self._ignores_locality(task, result):
+            yield f"gets {name} instead of a task on its node"
+
+    def _chosen(self, result: Result) -> list[list[Life]]:
+        """Return the tasks that each part of the reply can mean. A fixed address can mean several."""
         target, client = result.target, self._round.life(result.target.source)
         if not result.reply or self._judge.open(Harm.HIDDEN, Path(client, client), result):
             return []
         if isinstance(target, Lookup):
             owners = target.owners(self._round.models[0]) if target.is_shared else ()
-            return [each for each in map(self._holders.get, result.reply) if each and each.owner in owners]
+            holders = (self._holders.get(each, []) for each in result.reply)
+            return [tasks for tasks in holders if all(each.owner in owners for each in tasks)]
         task = self._round.lives.get(result.reply.split()[0])
-        return [task] if task and task.owner == target.service and self._judge.is_defined(result) else []
+        if task and task.owner == target.service and self._judge.is_defined(result):
+            return [[task, *self._predecessors(task, result)]]
+        return []
+
+    def _predecessors(self, task: Life, result: Result) -> Iterator[Life]:
+        """Yield the earlier tasks at the answerer's address that the balancer may have chosen instead.
+
+        It chooses at the first SYN, whose repetition follows the address. A frozen one keeps its addresses.
+        """
+        is_repeated = result.target.protocol == "tcp" and result.finished - result.sent >= _SYN_RETRY_S
+        for each in self._round.lives_of(task.owner):
+            if each.created < task.created and each.addresses & task.addresses:
+                was_known = result.sent < each.gone + self._round.pace.limit_s(NEWS_S)
+                if (is_repeated and was_known) or self._judge.open(
+                    Harm.FROZEN, self._path(each, result), result
+                ):
+                    yield each
 
     def _path(self, task: Life, result: Result) -> Path:
         target = result.target
