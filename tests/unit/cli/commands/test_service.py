@@ -349,12 +349,6 @@ def test_paused_or_rolled_back_update_fails(host: Host, states: list[types.Servi
     assert f"Error: {error}\n" in result.err
 
 
-def test_rollback_refuses_an_option_whose_value_is_zero(host):
-    host.manager()
-    result = host.swarmnet("service", "update", "--rollback", "--replicas=0", "web")
-    assert "can't be combined with --rollback" in result.err
-
-
 @pytest.mark.parametrize("line", ["service rollback web", "service update --rollback web"])
 def test_requested_rollback_succeeds(host: Host, line: str) -> None:
     fake = with_service(

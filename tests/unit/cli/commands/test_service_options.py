@@ -47,7 +47,9 @@ def created(line: str) -> types.ServiceSpec:
 def updated(line: str, **was: object) -> types.ServiceSpec:
     manager = Manager(types.ServiceSpec(name="web", **was))  # type: ignore[arg-type]
     update.main(
-        ["-d", *shlex.split(line), "web"], obj=SimpleNamespace(manager=manager), standalone_mode=False
+        ["-d", *shlex.split(line), "web"],
+        obj=SimpleNamespace(manager=manager, is_read_only=False),
+        standalone_mode=False,
     )
     return manager.spec
 

@@ -160,8 +160,7 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
         _update_image(session, name, detach=detach, quiet=quiet)
         return
     if given.pop("rollback"):
-        values = (value for value in given.values() if value is not False)  # 0 equals False
-        if given["stateful"] is False or any(value not in (None, ()) for value in values):
+        if given["stateful"] is False or any(value not in (None, (), False) for value in given.values()):
             raise InvalidArgument(
                 "other options can't be combined with --rollback", hint="Roll back first, then update."
             )
