@@ -14,7 +14,7 @@ from swarmnet.lab import running
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory):
     """Yield a swarm whose first host was initialized without its worker at first."""
-    with running(both=True, join=False, managers=1, workers=1, logs=tmp_path_factory.mktemp("logs")) as lab:
+    with running(both=True, join=False, managers=2, workers=1, logs=tmp_path_factory.mktemp("logs")) as lab:
         swarm = Swarm(lab)
         swarm.ask("swarm init")
         swarm.ask("network create --opt encrypted secret")
@@ -51,6 +51,15 @@ def test_repeated_init_does_not_advise_leaving(swarm):
     again = run_cli_on(swarm.lab, "m1", "swarm init --with-worker")
     assert (again.status, "leave" in again.err) == (1, False)
     assert swarm.ask("info").split().count("active") == 2
+
+
+def test_printed_manager_command_works_on_a_host_with_both_daemons(swarm):
+    second = Swarm(swarm.lab, "m2")
+    assert second.ask("image ls -q") == ""
+    command = swarm.ask("swarm join-token manager").partition("    swarmnet ")[2].splitlines()[0]
+    assert "joined a swarm as a manager" in second.ask(command)
+    second.ask(f"{command} --with-worker")
+    assert second.ask("info").split().count("active") == 2
 
 
 def test_worker_joins_at_dockers_port(swarm):

@@ -33,7 +33,8 @@ log = structlog.get_logger()
 
 NOT_A_MANAGER: Final = (
     "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. "
-    "Please run this command on a manager node or promote the current node to a manager."
+    "Please run this command on a manager node or promote the current node to a manager. "
+    "If this host is in no swarm yet, run `swarmnet swarm join` first."
 )
 _CONTROL_PREFIX: Final = "/swarmnet.api.v1.Control/"
 _KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")

@@ -14,8 +14,14 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, Segme
 from swarmnet.cli.output.printing import echo, print_error
 from swarmnet.client.client import Client
 from swarmnet.client.tries import TRANSIENT
-from swarmnet.core.errors import FailedPrecondition, SwarmnetError, Unavailable
-from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.core.errors import (
+    FailedPrecondition,
+    OutcomeUnknown,
+    SwarmnetError,
+    Unauthenticated,
+    Unavailable,
+)
+from swarmnet.host.aio.cancellation import Cancellable, cancel_and_wait
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.aio.tcp_relay import TcpRelay, reset_on_close
 
@@ -27,8 +33,8 @@ _PAUSE_S: Final = 1.0
 
 async def serve(client: Client, local: int, spec: ExecSpec) -> None:
     """Forward the connections to port `local` until cancelled. Then reset them, and close the client."""
-    connections = Jobs()
-    with _listen(local, spec) as listener:
+    connections, serving = Jobs(), Cancellable()
+    with _listen(local, spec) as listener, serving:
         echo(f"Forwarding {_HOST}:{listener.getsockname()[1]} to port {spec.port} of {spec.ref}")
         try:
             while True:
@@ -38,7 +44,7 @@ async def serve(client: Client, local: int, spec: ExecSpec) -> None:
                     print_error(Unavailable(f"cannot accept a connection: {error.strerror}"))
                     await asyncio.sleep(_PAUSE_S)
                 else:
-                    connections.start(_forward(client, sock, spec))
+                    connections.start(_forward(client, sock, spec, serving))
         finally:
             await connections.cancel()
             await client.close()
@@ -57,10 +63,14 @@ def _listen(local: int, spec: ExecSpec) -> socket.socket:
     return listener
 
 
-async def _forward(client: Client, sock: socket.socket, spec: ExecSpec) -> None:
+async def _forward(client: Client, sock: socket.socket, spec: ExecSpec, serving: Cancellable) -> None:
     with sock, suppress(OSError):  # the local program has reset the connection
         try:
             await _connect_and_relay(client, sock, spec)
+        except Unauthenticated as error:  # no later connection can succeed
+            serving.end(error)
+        except OutcomeUnknown:
+            print_error(Unavailable(f"a connection to {spec.ref} lost its manager", hint="Connect again."))
         except SwarmnetError as error:
             print_error(SwarmnetError(f"a connection to {spec.ref} failed: {error.message}", hint=error.hint))
 
@@ -96,7 +106,9 @@ async def _next_segment(outputs: AsyncIterator[ExecOutput]) -> Segment | None:
     if (output := await anext(outputs, None)) is None:
         raise Unavailable("the manager ended the session", hint="Connect again.")
     if output.HasField("error"):
-        raise FailedPrecondition(output.error, hint="Check that the task listens there, and see its logs.")
+        raise FailedPrecondition(
+            output.error, hint="The task may have stopped, or not listen there. See `swarmnet service ps`."
+        )
     return None if output.HasField("exit_code") else output.segment
 
 

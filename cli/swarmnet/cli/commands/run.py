@@ -18,7 +18,7 @@ from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import env_file_option, read_environment, without_dashes
 from swarmnet.cli.parsing.groups import DockerCommand
-from swarmnet.core.errors import Internal, InvalidArgument, Unavailable
+from swarmnet.core.errors import Internal, InvalidArgument, OutcomeUnknown, Unavailable
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
 from swarmnet.core.text.timestamps import seconds
 
@@ -70,7 +70,11 @@ def run(
     attach_request.run_id = os.urandom(16).hex()
     grace_s = seconds(spec.stop_grace_period) if spec.HasField("stop_grace_period") else STOP_GRACE_PERIOD_S
     with SignalForwarder(daemon, attach_request.run_id, grace_s):
-        _show_and_exit(daemon.attach(attach_request))
+        try:
+            _show_and_exit(daemon.attach(attach_request))
+        except (Unavailable, OutcomeUnknown) as error:
+            error.hint = f"If the command has started, the worker stops it. {error.hint}".rstrip()
+            raise
 
 
 def _show_and_exit(events: Iterable[local_pb2.AttachEvent]) -> None:

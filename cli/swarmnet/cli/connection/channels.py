@@ -31,7 +31,8 @@ _Response_co = TypeVar("_Response_co", covariant=True)
 
 NOT_A_MANAGER: Final = (
     "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. "
-    "Please run this command on a manager node or promote the current node to a manager."
+    "Please run this command on a manager node or promote the current node to a manager. "
+    "If this host is in no swarm yet, run `swarmnet swarm join` first."
 )
 NOT_IN_A_SWARM: Final = (
     "This node is not a swarm manager. Use `swarmnet swarm init` or `swarmnet swarm join` to connect "

@@ -218,7 +218,7 @@ def parse_network(text: str) -> NetworkOption:
         else:
             raise InvalidArgument(
                 f"invalid --network {text!r}: unexpected field {part!r}",
-                hint="Write name=my-network,alias=database.",
+                hint="Write name=my-network,alias=database, or name=my-network,ip=10.9.0.53.",
             )
     if not network.network:
         raise InvalidArgument(

@@ -171,9 +171,14 @@ def _check(path: str, caller: Caller, roles: Roles) -> None:
     if _includes(roles, caller.role):
         return
     named = " or ".join(role.value for role in CallerRole if _includes(roles, role)) or "no role at all"
+    reason = f"It requires {named}."
+    if caller.role is CallerRole.READER:
+        reason = (
+            "These credentials are read-only. Those from --update-images may also update a stack's images."
+        )
     raise PermissionDenied(
         f"a certificate of role {caller.role.value} may not call {path}",
-        hint=f"It requires {named}. For an operator's certificate, run `swarmnet swarm credentials "
+        hint=f"{reason} For an operator's certificate, run `swarmnet swarm credentials "
         "create DIR` on a manager.",
     )
 

@@ -10,7 +10,7 @@ from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.compat.version import V0_1, check_supported, requested_version, supported_version
-from swarmnet.core.errors import Internal, InvalidArgument, PermissionDenied
+from swarmnet.core.errors import Cause, Internal, InvalidArgument, PermissionDenied
 from swarmnet.core.identity.certificates import (
     digest_of,
     digests_of,
@@ -141,7 +141,7 @@ class BootstrapService(ca_pb2_grpc.BootstrapServicer):
                 f"the join token is for a {_NAMES[role]}, and this is a {_NAMES[wanted]}",
                 hint=f"Print the right token on a manager with `swarmnet swarm join-token {_NAMES[wanted]}`. "
                 f"If this host runs both daemons, you can add --{_NAMES[role]} instead.",
-            )
+            ).with_details(cause=Cause.TOKEN_ROLE)
         return role
 
 

@@ -2576,8 +2576,8 @@ class FixedAddress(_message.Message):
     address: _builtins.str
     """without a prefix length; on a dual-stack network, stored as the IPv4 one"""
     optional: _builtins.bool
-    """In a request: if the service or network cannot have it, omit it with a warning. A taken address still fails, unless
-    the service has none there yet, and is already on the network or in the stack that has reserved it.
+    """In a request: if the service or network cannot have it, omit it with a warning, unless the service would lose
+    its current one. A taken address is omitted only if the service is already on the network or in the stack that has reserved it.
     """
     def __init__(
         self,

@@ -59,12 +59,12 @@ def shown(host, name="db"):
     )
 
 
-def deploy(host, *options, more=None, subnets=("10.9.0.0/24",), **addresses):
+def deploy(host, *options, more=None, ipv6=None, subnets=("10.9.0.0/24",), **addresses):
     services = {
         name: {
             "image": "host",
             "command": "true",
-            "networks": {"net": {"ipv4_address": each}},
+            "networks": {"net": {"ipv4_address": each, "ipv6_address": ipv6}},
             "deploy": more,
         }
         for name, each in addresses.items()
@@ -177,6 +177,19 @@ def test_renamed_service_takes_over_the_address(host):
 def test_stack_deploys_with_a_warning_without_an_unusable_address(host, change):
     result = deploy(host, **{"db": "10.9.0.53", **change})
     assert (result.status, result.err.count("Warning"), shown(host, "app_db")) == (0, 1, None)
+
+
+@pytest.mark.parametrize("change", [{"more": {"replicas": 2}}, {"db": "10.99.0.53"}, {"db": "10.9.0.533"}])
+def test_mistake_in_a_stack_does_not_take_away_a_fixed_address(host, change):
+    deploy(host, db="10.9.0.53")
+    result = deploy(host, **{"db": "10.9.0.53", **change})
+    assert (result.status, shown(host, "app_db")) == (1, "10.9.0.53")
+
+
+def test_stack_with_an_unusable_ipv6_address_deploys_again(host):
+    for _ in range(2):
+        result = deploy(host, db="10.9.0.53", ipv6="fd00::53")
+        assert (result.status, shown(host, "app_db")) == (0, "10.9.0.53")
 
 
 def test_stack_deploys_before_and_after_an_upgrade(host, swarm):

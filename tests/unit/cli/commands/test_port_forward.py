@@ -25,7 +25,14 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecSpec, Segment
 from swarmnet.cli.commands import port_forward_listener
 from swarmnet.client.client import Client, Identity
 from swarmnet.core.compat.version import V0_5, V0_6
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmnetError, Unavailable
+from swarmnet.core.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    SwarmnetError,
+    Unauthenticated,
+    Unavailable,
+)
 from swarmnet.core.limits import FORWARD_WINDOW_BYTES, MAX_NODE_QUERIES
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.aio.tcp_relay import TcpRelay, reset_on_close
@@ -115,7 +122,7 @@ async def path(pair, monkeypatch):
         monkeypatch.setattr(port_forward_listener, "print_error", lambda e: made.errors.append(e.message))
         identity = Identity(AS_CLIENT.root_pem, AS_CLIENT.certificate_pem, AS_CLIENT.key)
         client = Client([pair.follower_listeners.nodes], identity)
-        serving = asyncio.create_task(
+        serving = made.serving = asyncio.create_task(
             port_forward_listener.serve(client, 0, ExecSpec(ref="web", port=made.port))
         )
         await until(lambda: made.lines)
@@ -319,3 +326,13 @@ def test_command_refuses_bad_ports_older_swarms_and_a_taken_port(host):
         for version, message in ((V0_5, "0.6.0 or later on every node"), (V0_6, "Address already in use")):
             fake.answers["GetCluster"] = [control.GetClusterResponse(cluster={"cluster_version": version})]
             assert message in host.swarmnet("port-forward", "db", str(taken.getsockname()[1])).err
+
+
+async def test_revoked_credentials_end_the_listener(path, monkeypatch):
+    def refuse(ref):
+        raise Unauthenticated("the client is no longer part of this swarm")
+
+    monkeypatch.setattr(path.api, "_task_to_connect", refuse)
+    path.dial()
+    with pytest.raises(Unauthenticated):
+        await path.serving

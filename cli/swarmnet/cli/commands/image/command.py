@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from swarmnet.api.v1 import control_pb2, images_pb2
+from swarmnet.api.v1 import control_pb2, images_pb2, local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.image.archives import Source, open_source
 from swarmnet.cli.commands.image.upload import Send, Upload, manager_sender
@@ -267,7 +267,12 @@ def _prune(session: Session, nodes: Sequence[str], *, loaded: bool) -> control_p
 
 
 def _local_worker(session: Session) -> Daemon | None:
-    """Return the local worker if this host runs no manager and no remote manager was specified."""
-    if session.uses_local_daemon and running_daemons(session.run_dir) == ["worker"]:
-        return find_daemon(session.run_dir, "worker")
-    return None
+    """Return the local worker, unless a remote manager was specified or this host's is in a swarm."""
+    running = running_daemons(session.run_dir) if session.uses_local_daemon else []
+    if "worker" not in running:
+        return None
+    if "manager" in running:
+        manager = find_daemon(session.run_dir, "manager")
+        if manager.call(lambda local: local.GetInfo, local_pb2.GetInfoRequest()).state != "inactive":
+            return None
+    return find_daemon(session.run_dir, "worker")

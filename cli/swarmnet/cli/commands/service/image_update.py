@@ -43,8 +43,13 @@ class ImageConvergence(Convergence):
     """The progress of an image's update, which fails if the service ends up with another image."""
 
     def done(self) -> bool:
-        if not super().done():
-            return False
+        try:
+            if not super().done():
+                return False
+        except FailedPrecondition as error:  # its advice needs an operator's rights
+            name = self.service.spec.name
+            error.hint = f"Run `swarmnet service ps {name}` to see why. Then give --image a tag that works."
+            raise
         spec = self.service.spec
         wanted, actual = (pinned(each.image, each.image_digest) for each in (self._requested or spec, spec))
         if wanted != actual:

@@ -30,13 +30,13 @@ from swarmnet.cli.commands.swarm.lock import (
     unlock_key,
     warn_of_earlier_backups,
 )
-from swarmnet.cli.connection.daemons import Kind, find_daemon
+from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import duration_option
 from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import FILE, parse_count, read_text
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.errors import Cause, FailedPrecondition, InvalidArgument
 from swarmnet.core.network.datapath.ports import check_vxlan_port
 
 if TYPE_CHECKING:
@@ -221,8 +221,7 @@ def join(
 ) -> None:
     """Join a swarm as a worker or manager. The token must match this host's daemon.
 
-    On a host with both daemons, the worker joins. With a manager token, add --manager, or --with-worker to
-    join both.
+    On a host with both daemons, the token selects one. With a manager token, add --with-worker to join both.
 
     Unless its daemon has --advertise-addr, the node uses the address by which it reaches HOST. Give the
     manager's private address to keep tasks' traffic on a private network.
@@ -247,6 +246,13 @@ def join(
         if worker is None or not join_worker_alone(session, worker, request):
             raise
         return
+    except InvalidArgument as error:
+        may_choose = not (kind or with_worker) and len(running_daemons(session.run_dir)) > 1
+        if not may_choose or error.details.get("cause") != Cause.TOKEN_ROLE:
+            raise
+        daemon = find_daemon(session.run_dir, "manager")
+        answer = daemon.call(lambda local: local.Join, request)
+        echo("To run tasks on this host too, repeat the command with --with-worker.", err=True)
     echo(f"This node joined a swarm as a {daemon.kind}.")
     if worker is not None:
         with closing(session.local()) as local:

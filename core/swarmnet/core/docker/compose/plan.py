@@ -11,7 +11,6 @@ from swarmnet.core.docker.compose.specs import Scope, networks_of, service_spec
 from swarmnet.core.docker.compose.stack import Stack
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.ipam import is_address
 
 _NETWORK_FLAGS: Final = {"attachable": "Attachable", "internal": "Internal", "enable_ipv6": "EnableIPv6"}
 
@@ -91,9 +90,9 @@ class Plan:
         """Yield the fixed addresses that a service asks for, for which the Docker API has no field."""
         for key, options in networks_of(self._services[service_name.removeprefix(f"{self.name}_")]).items():
             for version in (4, 6):
-                if is_address(address := (options or {}).get(f"ipv{version}_address", ""), version):
+                if (address := (options or {}).get(f"ipv{version}_address")) is not None:
                     yield types.FixedAddress(
-                        network=self._names["networks"][key], address=address, optional=True
+                        network=self._names["networks"][key], address=str(address), optional=True
                     )
 
     def _network(self, name: str, network: Document) -> Document:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from functools import partial
 from typing import Any, Final
 
 from swarmnet.core.docker.compose.context import Location
@@ -41,7 +40,6 @@ from swarmnet.core.docker.env_files import parse_env_file
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.option_labels import OPTION_LABELS
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.ipam import is_address
 from swarmnet.core.network.policy import RULES_OPTION
 
 IGNORED: Final = (
@@ -136,13 +134,6 @@ def _host(entry: str, at: Location) -> str:
     return f"{name}:{address[1:-1] if address[0] + address[-1] == '[]' else address}"
 
 
-def _address(version: int, value: Any, at: Location) -> Any:
-    """Accept any value as a fixed address, as docker does, but warn if it is none."""
-    if not is_address(value, version):
-        at.warn(f"is not an IPv{version} address, and has no effect")
-    return value
-
-
 def _attachments(value: Any, at: Location) -> dict[str, Document | None]:
     """Parse a service's networks. None, unlike an empty map, keeps the aliases of an earlier file."""
     if not isinstance(value, dict):
@@ -205,9 +196,7 @@ def _external(value: Any, at: Location) -> Any:
 
 
 _SERVICE_LABELS: Final = labels_with_lists(OPTION_LABELS)
-_ATTACHMENT: Final = record(
-    {"aliases": texts, "ipv4_address": partial(_address, 4), "ipv6_address": partial(_address, 6)}
-)
+_ATTACHMENT: Final = record({"aliases": texts, "ipv4_address": anything, "ipv6_address": anything})
 _PORT: Final = record(
     {
         "target": number,

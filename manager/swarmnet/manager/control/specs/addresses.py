@@ -8,7 +8,7 @@ from ipaddress import IPv4Address, ip_address, ip_network
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, SwarmnetError
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses
 from swarmnet.core.orchestrator.fixed_addresses import (
@@ -36,7 +36,8 @@ def resolve_addresses(
     before = {each.network: each.address for each in service.spec.addresses}
     # Docker's clients and older ones resend the address of a network that they remove.
     left = {address: id_ for id_, address in before.items() if id_ not in spec.networks}
-    chosen, warnings = dict[str, str](), []
+    chosen = dict[str, str]()
+    ignored: list[tuple[types.FixedAddress, SwarmnetError]] = []
     for wanted in spec.addresses:
         if wanted.address in left and wanted.network in ("", left[wanted.address]):
             continue
@@ -59,11 +60,15 @@ def resolve_addresses(
         except (InvalidArgument, FailedPrecondition) as error:
             if not wanted.optional:
                 raise
-            warnings.append(ignored_warning(spec.name, wanted.address, error.message))
+            ignored.append((wanted, error))
+    dropped = {id_: address for id_, address in before.items() if id_ not in chosen}
+    for wanted, reason in ignored if dropped else ():
+        if not wanted.network or lookup.network(transaction, wanted.network).meta.id in dropped:
+            raise reason  # a mistake must not take a working address away
+    warnings = [ignored_warning(spec.name, wanted.address, reason.message) for wanted, reason in ignored]
     del spec.addresses[:]
     spec.addresses.extend(types.FixedAddress(network=id_, address=chosen[id_]) for id_ in sorted(chosen))
-    dropped = (address for id_, address in before.items() if id_ not in chosen)
-    return warnings + [f"service {spec.name} no longer has the fixed address {each}" for each in dropped]
+    return warnings + [f"service {spec.name} no longer has the fixed address {e}" for e in dropped.values()]
 
 
 def record_upcoming(
