@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 from uuid import uuid4
@@ -12,6 +13,7 @@ from tests.explore.driver import stacks
 from tests.explore.driver.trials import Trial, Waits
 from tests.explore.driver.waits import LIMIT_S
 from tests.explore.model.state import OUTSIDE_ADDRESS
+from tests.unit import image_layouts
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -86,10 +88,21 @@ def repeated_creates_return_the_first_result(trial: Trial) -> Waits:
         trial.command(kind.lower(), "rm", name)
 
 
+def _load_images(trial: Trial, *names: str) -> Waits:
+    for name in names:
+        with TemporaryDirectory() as path:
+            layout = image_layouts.Layout(Path(path))
+            layout.finish(layout.layer([image_layouts.file("name", name.encode())]))
+            trial.swarm.command("image", "load", f"--name={name}", path, on=trial.hosts[0])
+    yield from trial.until(
+        "the images", lambda: names[-1] in str(trial.swarm.api.ListNodes(control.ListNodesRequest()))
+    )
+
+
 def image_updaters_change_nothing_else(trial: Trial) -> Waits:
-    """The services have no tasks, so that no registry is needed."""
     swarm = trial.swarm
     old, new = (f"{OUTSIDE_ADDRESS}/app:{each}" for each in "12")
+    yield from _load_images(trial, old, new)
     labels = (f"--label=com.docker.stack.namespace={each}" for each in ("trial-ci", "trial-ci2"))
     own, other = (trial.create(f"--replicas=0 {each}", image=old) for each in labels)
     refused = [
@@ -112,6 +125,9 @@ def image_updaters_change_nothing_else(trial: Trial) -> Waits:
             trial.check(f"a refusal of `{command}`: {result}", result.status == 1)
     trial.check("no other change", specs == [_service(trial, each).spec for each in (own, other)])
     trial.command("swarm", "credentials", "rm", "ci")
+    for name in (own, other):
+        trial.remove(name)
+    trial.command("image", "rm", old, new)
 
 
 def run_forwards_signals(trial: Trial) -> Waits:
