@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Final
 
 import click
@@ -47,7 +48,7 @@ class ImageConvergence(Convergence):
             if not super().done():
                 return False
         except FailedPrecondition as error:  # its advice needs an operator's rights
-            name = self.service.spec.name
+            name = shlex.quote(self.service.spec.name)
             error.hint = f"Run `swarmnet service ps {name}` to see why. Then give --image a tag that works."
             raise
         spec = self.service.spec
