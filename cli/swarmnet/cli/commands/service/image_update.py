@@ -48,8 +48,10 @@ class ImageConvergence(Convergence):
             if not super().done():
                 return False
         except FailedPrecondition as error:  # its advice needs an operator's rights
-            name = shlex.quote(self.service.spec.name)
-            error.hint = f"Run `swarmnet service ps {name}` to see why. Then give --image a tag that works."
+            error.hint = (
+                f"Run `swarmnet service ps {shlex.quote(self.service.spec.name)}` to see why. "
+                "Then give --image a tag that works."
+            )
             raise
         spec = self.service.spec
         wanted, actual = (pinned(each.image, each.image_digest) for each in (self._requested or spec, spec))
