@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto, unique
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3, V0_4, V0_5, V0_6, cluster_version, nodes_below
+from swarmnet.core.compat.version import V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, cluster_version, nodes_below
 from swarmnet.core.store.state import State, Transaction
 
 
@@ -67,6 +67,7 @@ class Feature(Enum):
     PORT_FORWARD = V0_6, Needs.ALL_NODES, "port forwarding"
     IMAGE_UPDATERS = V0_6, Needs.MANAGERS, "a client that only updates images"
     INSTANT_ROTATIONS = V0_6, Needs.ALL_NODES, "events give the reason for an unused network's rotation"
+    STATE_FORMAT_6 = V0_7, Needs.ALL_NODES, "0.6.0 refuses managers' directories and backups"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
         self.since = since
@@ -90,8 +91,8 @@ def managers_without(view: State | Transaction, feature: Feature) -> list[types.
 def state_format(version: int) -> int:
     """Return the format number of a manager's state directory and of a backup at this cluster version.
 
-    Format 2 adds tables to format 1, and later formats add fields. The number stops older releases, which
-    would ignore these and the guarantees that depend on the cluster version.
+    Each format adds tables or fields to the one before. The number stops older releases, which would
+    ignore these and the guarantees that depend on the cluster version.
     """
-    formats = Feature.STATE_FORMAT_2, Feature.STATE_FORMAT_3, Feature.STATE_FORMAT_4, Feature.STATE_FORMAT_5
+    formats = (each for each in Feature if each.name.startswith("STATE_FORMAT_"))
     return 1 + sum(version >= each.since for each in formats)

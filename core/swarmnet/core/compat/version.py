@@ -21,7 +21,8 @@ V0_3: Final = 3
 V0_4: Final = 4
 V0_5: Final = 5
 V0_6: Final = 6
-CURRENT: Final = V0_6
+V0_7: Final = 7
+CURRENT: Final = V0_7
 """The highest version that this release supports."""
 _MINORS: Final = 1000
 
