@@ -29,8 +29,12 @@ PASSPHRASE: Final = "the passphrase of recorded backups"
 SECRET: Final = "the data of a secret"
 _TIMEOUT_S: Final = 30.0
 
-
 _wait_until = partial(eventually, timeout_s=_TIMEOUT_S, every_s=0.2)
+
+
+def has_stateful_services(release: str) -> bool:
+    """Report whether the release's archive has the services `stopped` and `running`, with volumes on w1."""
+    return tuple(map(int, release.split("."))) >= (0, 6)
 
 
 def _record(release: str, command: str, work: Path) -> None:
@@ -40,12 +44,19 @@ def _record(release: str, command: str, work: Path) -> None:
         argv = [command, *words.split()]
         return subprocess.run(argv, input=stdin, stdout=subprocess.PIPE, text=True, check=True).stdout
 
+    def create_stateful(name: str) -> None:
+        run(f"service create --name {name} --stateful --mount source={name},target=/srv host sleep 600")
+
     lab, state_dir = Lab.load(), HOSTS / "m1/state/manager"
     run("network create --driver overlay --opt encrypted private")
     run("network create --driver overlay --opt encrypted=false --attachable open")
     run("secret create password -", SECRET)
     run("config create settings -", "the data of a config")
     run(f"swarm credentials {work}/alice")
+    if has_stateful_services(release):
+        create_stateful("stopped")
+        run("service scale stopped=0")
+        _wait_until(lambda: not run("service ps -q stopped"))
     run("network create --driver overlay --opt encrypted removed")
     run("network rm removed")  # erasing its keys causes a snapshot
     _wait_until(lambda: json.loads(run("raft status --format json"))["Snapshot"]["Index"])
@@ -59,6 +70,8 @@ def _record(release: str, command: str, work: Path) -> None:
     config = "source=settings,target=/run/settings"
     run(f"service create --detach --name web --network open --config {config} host sleep 600")
     _wait_until(lambda: "1/1" in run("service ls"))
+    if has_stateful_services(release):
+        create_stateful("running")
     argv = [command, "run", "--network", "open", "--name", "guest", "host", "sh", "-c", "echo up; sleep 600"]
     attached = lab.popen("w1", argv, stdout=subprocess.PIPE)
     assert attached.stdout is not None

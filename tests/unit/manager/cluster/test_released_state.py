@@ -6,7 +6,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from tests.released_state.record import FOLDER, PASSPHRASE, SECRET
+from tests.released_state.record import FOLDER, PASSPHRASE, SECRET, has_stateful_services
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import store_pb2 as store
@@ -23,6 +23,9 @@ from swarmnet.host.daemon.directories import claim
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
 from swarmnet.manager.cluster.recovery import become_only_manager, revoke_credentials, state_on_disk
+from swarmnet.manager.orchestrator.allocator import Allocator
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
+from swarmnet.manager.orchestrator.scheduler import Scheduler
 from swarmnet.manager.settings import Settings
 
 CLIENTS = {
@@ -31,9 +34,9 @@ CLIENTS = {
     "0.3.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
     "0.4.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
     "0.5.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
+    "0.6.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
 }
 """The names of each release's clients, and whether they were removed. Release 0.1.0 kept no list."""
-pytestmark = pytest.mark.parametrize("release", CLIENTS)
 
 
 @pytest.fixture
@@ -57,10 +60,12 @@ def check_contents(state: State, release: str) -> None:
         assert keys is not None
         assert {len(keys.secrets[epoch.number]) for epoch in scope.epochs} == {32}
     services = {each.spec.name: each.meta.id for each in state.all(types.Service)}
-    assert services.keys() == {"db", "web"}
+    stateful = {"stopped", "running"} if has_stateful_services(release) else set()
+    assert services.keys() == {"db", "web", *stateful}
     tasks = {(each.service_id, *each.spec.networks) for each in state.all(types.Task)}
     tasks |= {("", each.interface.network_id) for each in state.all(types.NetworkEndpoint)}
-    assert tasks == {(services["web"], networks["open"].meta.id), ("", networks["open"].meta.id)}
+    attached = {(services["web"], networks["open"].meta.id), ("", networks["open"].meta.id)}
+    assert tasks == attached | ({(services["running"],)} if stateful else set())
     assert [each.data.decode() for each in state.all(store.SecretData)] == [SECRET]
     assert [each.name for each in state.all(types.Config)] == ["settings"]
     assert [(each.name, each.removed) for each in listed_clients(state)] == CLIENTS[release]
@@ -74,6 +79,7 @@ def upgrade_all_nodes(state: State) -> None:
     assert legacy_rows(Transaction(state)) == []
 
 
+@pytest.mark.parametrize("release", CLIENTS)
 def test_state_directory_opens_and_migrates(release: str, recorded: Path) -> None:
     state_dir = recorded / "state"
     claim(state_dir, "swarmnet-manager")
@@ -95,7 +101,34 @@ def test_state_directory_opens_and_migrates(release: str, recorded: Path) -> Non
     ]
 
 
+@pytest.mark.parametrize("upgraded", [False, True])
+@pytest.mark.parametrize("release", [each for each in CLIENTS if has_stateful_services(each)])
+def test_stateful_slots_keep_their_node_beside_an_idle_one(recorded: Path, upgraded: bool) -> None:
+    kek = ManagerFiles(recorded / "state").lock.keks()[-1]
+    state = state_on_disk(Settings(recorded / "state", recorded, "", "", "", ""), kek)
+    (home,) = (each for each in state.all(types.Node) if each.hostname == "w1")
+    idle = local.node("idle", 9)
+    idle.capabilities.CopyFrom(home.capabilities)
+    local.put(state, idle)
+    if upgraded:
+        upgrade_all_nodes(state)
+    services = {each.spec.name: each.meta.id for each in state.all(types.Service)}
+    (crashed,) = (each for each in local.tasks(state) if each.service_id == services["running"])
+
+    local.report(state, crashed.meta.id, types.TASK_STATE_FAILED)
+    local.edit(state, types.Service, services["stopped"], lambda each: setattr(each.spec, "replicas", 1))
+    local.edit(state, types.Service, services["web"], lambda each: setattr(each.spec, "replicas", 2))
+    plans = Orchestrator().plan, Allocator().plan, Scheduler().plan
+    for delay_s in (60, 120):  # the second pass is after the restart delay
+        local.settle(state, *plans, now=crashed.started_at.seconds + delay_s)
+
+    nodes = {(each.service_id, each.slot): each.node_id for each in local.tasks(state)}
+    assert nodes[services["web"], 2] == idle.meta.id
+    assert nodes[services["stopped"], 1] == nodes[services["running"], 1] == home.meta.id
+
+
 @pytest.mark.slow
+@pytest.mark.parametrize("release", CLIENTS)
 def test_backup_restores_and_its_clients_stay_removed_after_migration(release: str, recorded: Path) -> None:
     raw = (recorded / "backup").read_bytes()
     backup = unseal(raw, derive_key(SecretBytes(PASSPHRASE.encode()), read_header(raw).salt))
