@@ -52,6 +52,40 @@ def test_values_keep_their_meaning() -> None:
     assert spec_of(load(format_yaml(stack.document()))) == spec
 
 
+EVERY_MAP = """
+services:
+  web:
+    image: host
+    environment: {A: VALUE}
+    labels: {a: VALUE}
+    sysctls: {a: VALUE}
+    logging: {driver: json-file, options: {compress: VALUE}}
+    deploy: {labels: {swarmnet.stateful: VALUE}}
+networks: {default: {labels: {a: VALUE}, driver_opts: {encrypted: VALUE}}}
+volumes: {data: {labels: {a: VALUE}, driver_opts: {a: VALUE}}}
+secrets: {key: {file: key, labels: {a: VALUE}}}
+configs: {site: {file: site, labels: {a: VALUE}}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("word", "text"),
+    [(each, each.lower()) for each in ("true", "True", "TRUE", "false", "False", "FALSE")]
+    + [(each, each) for each in ("yes", "No", "on", "OFF")],
+)
+def test_unquoted_boolean_is_text_in_labels_variables_and_options(word: str, text: str) -> None:
+    stack = load(EVERY_MAP.replace("VALUE", word))
+    assert stack == load(EVERY_MAP.replace("VALUE", f'"{text}"'))
+    assert stack == load(format_yaml(stack.document()))
+
+
+def test_unquoted_false_overrides_a_label_and_a_variable() -> None:
+    on = web("environment: {A: true}, deploy: {labels: {swarmnet.stateful: true}}")
+    assert spec_of(load(on)).stateful
+    stack = load(on, on.replace("true", "false"))
+    assert (spec_of(stack).stateful, spec_of(stack).env, stack.warnings) == (False, ["A=false"], [])
+
+
 def test_ports_are_published_on_their_host_address() -> None:
     ports = (
         "'127.0.0.1::79', '[::1]:80:80/udp', {target: 1, published: 81, host_ip: 10.0.0.0/8}, 82:82, 83:83"

@@ -193,7 +193,7 @@ def test_variable_that_docker_misreads_follows_the_specification(value: str, fou
             "must be a size such as 128M",
         ),
         (
-            {"image": "x", "environment": {"A": True}},
+            {"image": "x", "environment": {"A": [1]}},
             "services.web.environment.A must be a string or a number",
         ),
         ({"image": "x", "networks": ["nowhere"]}, "undefined network 'nowhere'"),

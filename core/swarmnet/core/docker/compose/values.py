@@ -145,9 +145,13 @@ def texts(value: Any, at: Location) -> list[str]:
 def pairs(value: Any, at: Location) -> dict[str, str | None]:
     """Parse a map or a list of KEY=VALUE strings. A key without a value maps to None."""
     if isinstance(value, dict):
-        return {name: None if each is None else scalar(each, at / name) for name, each in value.items()}
+        return {name: None if each is None else _pair_value(each, at / name) for name, each in value.items()}
     entries = (each.partition("=") for each in texts(value, at))
     return {name: raw if equals else None for name, equals, raw in entries}
+
+
+def _pair_value(value: Any, at: Location) -> str:
+    return str(value).lower() if isinstance(value, bool) else scalar(value, at)
 
 
 def labels(value: Any, at: Location) -> dict[str, str]:
