@@ -9,9 +9,14 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.compat.version import CURRENT
+from swarmnet.core.orchestrator.last_rules import update_rules
+from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots import updates
+from swarmnet.core.orchestrator.slots.volumes import records
 from swarmnet.core.schema import new_state
+from swarmnet.core.store.objects import copy_of
+from swarmnet.manager.dispatcher.assigned_tasks import fill_task
 from swarmnet.manager.dispatcher.service import Statuses
 from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler
 
@@ -24,6 +29,7 @@ class Host:
     is_connected: bool = True
     processes: dict[str, types.Task] = field(default_factory=dict)
     results: dict[str, TaskStatus] = field(default_factory=dict)
+    volumes: list[types.VolumeCopy] = field(default_factory=list)
 
     starts_as: int = RUNNING
     """The state that its tasks reach."""
@@ -67,13 +73,29 @@ class World:
             if id_ not in wanted and id_ not in host.results:
                 host.end(id_, types.TASK_STATE_SHUTDOWN)
         for id_, task in wanted.items():
-            if id_ not in host.results and id_ not in host.processes:
+            if id_ not in host.results and id_ not in host.processes and task.restored:
+                host.end(id_, types.TASK_STATE_FAILED, host_restarted=True)
+            elif id_ not in host.results and id_ not in host.processes:
                 host.processes[id_] = task
                 self.starts.append(task)
                 if host.starts_as > RUNNING:
                     host.end(id_, host.starts_as)
         reports = [host.results.get(id_) or TaskStatus(task_id=id_, state=host.starts_as) for id_ in assigned]
         self.statuses.offer(node.meta.id, reports)
+        self.report_volumes(name)
+
+    def report_volumes(self, name):
+        host, node = self.hosts[name], copy_of(self.node(name))
+        tasks = [copy_of(each) for each in host.processes.values() if each.spec.mounts]
+        for task in tasks:
+            fill_task(self.state, task)
+            update_rules(self.state, task)
+        created = {records.Key(volume, False) for task in tasks for volume in local_volumes(task.spec)}
+        found = created.union(map(records.key_of, host.volumes))
+        host.volumes = records.updated(host.volumes, found, [(each, False) for each in tasks])
+        if (report := records.report(host.volumes)) != node.capabilities.volumes:
+            node.capabilities.volumes.CopyFrom(report)
+            local.commit(self.state, lambda t: t.put(node), self.now)
 
     def settle(self, *, waits=True):
         """Run until nothing changes. With `waits`, also let all delays pass."""

@@ -24,7 +24,10 @@ GOES_ON = {"parallelism": 1, "failure_action": types.FAILURE_ACTION_CONTINUE}
 CHANGING = {
     "web": {"networks": ["net-net"]},
     "first": {"update": GOES_ON | {"order": types.UPDATE_ORDER_START_FIRST}, "max_replicas_per_node": 1},
-    "sticky": {"mounts": VOLUME, "reservations": {"memory_bytes": 50}},
+    "sticky": {
+        "mounts": [{"type": types.MOUNT_TYPE_VOLUME, "source": "files"}],
+        "reservations": {"memory_bytes": 50},
+    },
     "db": {"mounts": VOLUME, "stateful": True},
     "pausing": {"update": {"parallelism": 1, "order": types.UPDATE_ORDER_START_FIRST}},
     "single": {"stateful": True},

@@ -182,6 +182,7 @@ class Control:
     ListVolumes = Rpc(control.ListVolumesRequest, control.ListVolumesResponse)
     GetVolume = Rpc(control.VolumeRequest, volumes.Volume)
     RemoveVolume = Rpc(control.VolumeRequest, control.RemoveResponse)
+    ChooseVolume = Rpc(control.ChooseVolumeRequest, control.ChooseVolumeResponse)
     ListImages = Rpc(control.ListImagesRequest, control.ListImagesResponse)
     PruneImages = Rpc(control.PruneImagesRequest, control.PruneImagesResponse)
     RemoveImage = Rpc(control.ImageRequest, control.RemoveResponse)

@@ -175,6 +175,11 @@ replace every task before the first failure is reported.
 """
 TASK_HISTORY: Final = 5
 MAX_TASK_HISTORY: Final = 100
+REBOOT_WAIT_S: Final = 600.0
+"""How long a single replica waits for the node that has its volumes, after an announced shutdown."""
+MAX_OMITTED_SERVICES: Final = 1000
+NODE_DESCRIPTION_BYTES: Final = 64 * 1024
+"""The largest hello, or report of capabilities, that the managers accept from a worker."""
 RESTART_DELAY_S: Final = 5.0
 STOP_GRACE_PERIOD_S: Final = 10.0
 NETWORK_REMOVAL_S: Final = 150.0

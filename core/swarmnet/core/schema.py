@@ -17,7 +17,7 @@ from swarmnet.core.network.numbering import Numbering
 from swarmnet.core.orchestrator.last_rules import LastRules
 from swarmnet.core.orchestrator.placement import Placement, node_conflict_keys
 from swarmnet.core.orchestrator.references import References, service_conflict_keys
-from swarmnet.core.orchestrator.slots.homes import Homes
+from swarmnet.core.orchestrator.slots.volumes.homes import Homes
 from swarmnet.core.orchestrator.task_endpoints import (
     index_stored,
     index_task,
@@ -34,7 +34,7 @@ SCHEMA: Final = Schema(
         References: {"service": References.replace},
         Placement: {"task": Placement.replace, "endpoint": Placement.replace_attachment},
         LastRules: {"service": LastRules.replace_service, "task": LastRules.replace_task},
-        Homes: {"service": Homes.replace_service, "task": Homes.replace_task},
+        Homes: {"node": Homes.replace_node, "service": Homes.replace_service, "task": Homes.replace_task},
         EndpointIndex: {
             "network": EndpointIndex.replace_network,
             "task": index_task,

@@ -42,6 +42,7 @@ from swarmnet.worker.metrics import MemberReading
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.keys import epoch_pair_keys
 from swarmnet.worker.network.reconciler import Discovery
+from swarmnet.worker.orchestrator.volume_watch import VolumeWatch
 from swarmnet.worker.runtime import Datapath, Runtime, ShowNetworks
 from swarmnet.worker.session import node_queries
 from swarmnet.worker.session.addresses import KnownManagers
@@ -163,6 +164,7 @@ class Membership:
         )
         self._exec_sessions = ExecSessions(lambda: self.session.address, self._connect, self._start_program)
         self._disk = DiskWatch(config.state_dir, self._describe)
+        self._volumes = VolumeWatch(config.state_dir / "volume-users", self.executor, self._describe)
         self.ended: asyncio.Future[dispatcher.Removed] = asyncio.get_running_loop().create_future()
 
     @property
@@ -205,6 +207,7 @@ class Membership:
             self._renewal.run(),
             self._promotion.run(),
             self._disk.run(),
+            self._volumes.run(),
             self._ports.run(),
             self.attacher.run(),
             saved_state.watch(self._on_restore),
@@ -304,6 +307,7 @@ class Membership:
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
         keys.ledger = self._datapath.ledger_number
         self.session.report(self._ports.with_hints(statuses), keys)
+        self._volumes.review()
 
     def _wake(self) -> None:
         self._agent.wake()
@@ -322,6 +326,7 @@ class Membership:
 
     def _hello(self) -> dispatcher.Hello:
         addresses = own_address.addresses()
+        capabilities = self._capabilities()
         return dispatcher.Hello(
             hostname=self._config.hostname,
             gossip_address=self._config.gossip_advertise,
@@ -330,7 +335,8 @@ class Membership:
             data_path_translated=self._config.behind_nat,
             follows_public_address=bool(self._config.follows_from),
             host_addresses=addresses if len(addresses) <= _MAX_HOST_ADDRESSES else (),
-            capabilities=self._capabilities(),
+            capabilities=capabilities,
+            volumes_in_use=self._volumes.in_use(capabilities.volumes),
             pair_key=self._pair_key.public,
             signing_key=self._pair_key.signing_key,
             ledger=self._datapath.ledger_number,
@@ -361,6 +367,7 @@ class Membership:
             departure=self.departure.kind,
         )
         abilities.report(self.abilities.table, capabilities)
+        self._volumes.report(capabilities)
         return capabilities
 
     async def _start_program(self, spec: ExecSpec) -> Program:
@@ -377,7 +384,7 @@ class Membership:
             self.executor.execute,
             self._exec_sessions.begin,
             self.executor.read_usage,
-            self.executor.manage_volumes,
+            self._volumes.manage,
             self.executor.image_service.manage,
             self._agent.confirm,
         )
@@ -424,6 +431,7 @@ class Membership:
         self._show(assignment)
         self.attachments.assigned(attached.commands, attached.holders)
         self._ports.assigned(assignment)
+        self._volumes.assigned(each.task for each in assignment.tasks)
         self._promotion.want(assignment.become_manager)
         self._renewal.observe_roots(assignment.root_certificate_pem.encode())
         self._renewal.observe_cluster_version(assignment.cluster_version)

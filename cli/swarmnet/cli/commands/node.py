@@ -22,6 +22,7 @@ from swarmnet.cli.output.printing import (
     check_pretty,
     collect_results,
     echo,
+    echo_warnings,
     exit_on_errors,
     inspect_each,
     inspect_format_option,
@@ -263,7 +264,7 @@ def update(
         if not Drain(find_node(session, request.ref).view.node).wait(session.manager, request):
             raise SystemExit(EXIT_DEGRADED)
     else:
-        session.manager.UpdateNode(request)
+        echo_warnings(session.manager.UpdateNode(request).warnings)
     echo(node_ref)
 
 
@@ -309,7 +310,7 @@ def _change_role(session: Session, ref: str, role: str) -> str:
     if _desired_role_name(node) == role:
         return f"Node {node.meta.id} is already a {role}."
     request = control_pb2.UpdateNodeRequest(ref=node.meta.id, role=_ROLES[role])
-    session.manager.UpdateNode(request)
+    echo_warnings(session.manager.UpdateNode(request).warnings)
     if role == "manager":
         return f"Node {ref} promoted to a manager in the swarm."
     if found.manager is not None:

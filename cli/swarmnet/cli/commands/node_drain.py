@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.manager import Manager
-from swarmnet.cli.output.printing import echo
+from swarmnet.cli.output.printing import echo, echo_warnings
 from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.core.errors import Conflict
 from swarmnet.core.orchestrator.attached import is_external
@@ -54,7 +54,9 @@ class Drain:
     def wait(self, manager: Manager, request: control_pb2.UpdateNodeRequest) -> bool:
         """Request the drain, and show its progress. Report whether no move failed."""
         self.load(manager)
-        self._add_nodes([manager.UpdateNode(request).node])
+        view = manager.UpdateNode(request)
+        echo_warnings(view.warnings)
+        self._add_nodes([view.node])
         follow(manager, self, sys.stderr, _STABLE_S)
         if failed := [line for move, line in self._moves() if move is _Move.FAILED]:
             undo = f"swarmnet node update --availability active {shlex.quote(request.ref)}"
@@ -146,7 +148,8 @@ def _replacement(tasks: list[types.Task], cut_off: Collection[str]) -> tuple[_Mo
         return _Move.UNDER_WAY, "its replacement is starting" if is_placed(new) else ""
     if new.spec.networks and new.node_id in cut_off:
         return _Move.FAILED, "its replacement runs on a node with blocked paths; see `swarmnet status`"
-    return _Move.DONE, "replaced"
+    left = ", ".join(new.left_behind.names)
+    return _Move.DONE, f"replaced, without the data in volume {left}" if left else "replaced"
 
 
 def _key(task: types.Task) -> _Key:

@@ -1,4 +1,4 @@
-"""`swarmnet volume`: ls, inspect, rm."""
+"""`swarmnet volume`: ls, inspect, rm, choose."""
 
 from __future__ import annotations
 
@@ -34,6 +34,8 @@ VOLUMES: Final = Listing(
         "Tasks": "USED BY",
         "Executor": "EXECUTOR",
         "Labels": "LABELS",
+        "LastUsedBy": "LAST USED BY",
+        "LeftBehindBy": "LEFT BEHIND BY",
     },
     shown=("Driver", "Name", "Node", "Tasks"),
     quiet="Name",
@@ -82,10 +84,13 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
             "Tasks": ", ".join(volume.tasks),
             "Executor": volume.executor,
             "Labels": labels_text(volume.labels),
+            "LastUsedBy": ", ".join(volume.last_used_by),
+            "LeftBehindBy": volume.left_behind_by,
         }
         for volume in filter(matches, answer.volumes)
     ]
-    VOLUMES.print(rows, format_=format_, quiet=quiet)
+    extra = ["LeftBehindBy"] if any(row["LeftBehindBy"] for row in rows) else []
+    VOLUMES._replace(shown=(*VOLUMES.shown, *extra)).print(rows, format_=format_, quiet=quiet)
 
 
 @volume.command()
@@ -115,6 +120,8 @@ def inspect_one(session: Session, name: str, node: str = "") -> Mapping[str, Any
         "Executor": volume.executor,
         "Mountpoint": volume.mountpoint,
         "Tasks": list(volume.tasks),
+        "LastUsedBy": list(volume.last_used_by),
+        "LeftBehindBy": volume.left_behind_by,
     }
 
 
@@ -136,3 +143,29 @@ def rm(session: Session, volumes: tuple[str, ...], node: str, force: bool) -> No
         return name
 
     act_on_each(volumes, remove, force=force)
+
+
+@volume.command()
+@click.argument("name", metavar="VOLUME")
+@click.argument("slot")
+@click.option(
+    "--node",
+    required=True,
+    metavar="NODE",
+    shell_complete=names.nodes,
+    help="The node with the current data.",
+)
+@click.pass_obj
+def choose(session: Session, name: str, slot: str, node: str) -> None:
+    """Choose the copy of a volume on which a waiting slot starts.
+
+    A stateful slot waits if several nodes have its volume and the swarm cannot tell which is current. The
+    other copies are kept.
+
+    \b
+    Example:
+      swarmnet volume choose --node w2 data db.1
+    """
+    request = control_pb2.ChooseVolumeRequest(ref=name, node=worker_ref(session, node), slot=slot)
+    session.manager.ChooseVolume(request)
+    echo(name)

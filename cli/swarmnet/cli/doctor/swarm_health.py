@@ -5,6 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -27,6 +29,7 @@ from swarmnet.core.network import conditions
 from swarmnet.core.network.encrypting import describe_unfinished, needs_esp
 from swarmnet.core.network.networks import OPEN_EGRESS, has_open_egress
 from swarmnet.core.orchestrator.departures import departure_word
+from swarmnet.core.orchestrator.slots.nodes import has_left, is_rejoined_as
 from swarmnet.core.orchestrator.task_display import (
     describe_left_behind,
     return_advice,
@@ -95,6 +98,7 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield _keys(swarm, now_s)
         yield _services(swarm)
         yield from _waiting_slots(swarm)
+        yield from _volumes(swarm)
         yield from _left_behind(swarm)
         yield from _task_hints(swarm)
         yield _certificates(swarm, now_s)
@@ -158,6 +162,9 @@ def _taken_names(swarm: Swarm) -> Iterator[Finding]:
         names = ", ".join(sorted({each.hostname for each in taken}))
         message = f"several workers are named {names}; tasks constrained to that name run only on the first"
         fix = f"To allow the others too, run `swarmnet node update --accept-name {taken[0].meta.id}`."
+        if sum(each.hostname.lower() == names.lower() for each in swarm.workers) == 1:
+            message = f"a removed worker was named {names} first, so constraints on that name match no node"
+            fix = f"If it is the same host, run `swarmnet node update --accept-name {taken[0].meta.id}`."
         yield Finding("workers' names", message, "warning", fix)
 
 
@@ -213,8 +220,11 @@ def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
         )
     if refused := [each.hostname for each in not_ready if is_refused(each)]:
         return f"Follow the advice in the refusal, or run `swarmnet info` on {first_few(refused)}."
+    if fix := _rejoined_fix(swarm, not_ready):
+        return fix
     in_doubt = any(each.state == types.NODE_STATE_UNKNOWN for each in not_ready)
     needed = {slot.node_id for view in swarm.services for slot in (*view.waiting, *view.left_behind)}
+    needed |= {view.node.meta.id for view in swarm.nodes if view.left_behind}
     if holders := [each.hostname for each in not_ready if each.meta.id in needed]:
         first = "Check the network of the leader's host first. " if in_doubt else ""
         return (
@@ -230,6 +240,18 @@ def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
             "Run `swarmnet info` on that host. If it is permanently lost, remove it with `swarmnet node rm`."
         )
     return "Follow the message's advice. The message clears a minute after the cause does."
+
+
+def _rejoined_fix(swarm: Swarm, nodes: Sequence[types.Node]) -> str:
+    """Return the fix for a down node whose host seems to have joined again, or an empty string."""
+    ready = {each.hostname: each for each in swarm.workers if each.state == types.NODE_STATE_READY}
+    for old in (each for each in nodes if each.state == types.NODE_STATE_DOWN and each.hostname in ready):
+        if is_rejoined_as(old, ready[old.hostname]):
+            return (
+                f"Another node has joined as {old.hostname}. If that is the same host, remove its old entry "
+                f"with `swarmnet node rm {old.meta.id}`: its slots then find the volumes that it still has."
+            )
+    return ""
 
 
 def _full_disks(swarm: Swarm) -> Iterator[Finding]:
@@ -325,14 +347,19 @@ def _waiting_slots(swarm: Swarm) -> Iterator[Finding]:
     for node in (each.node for each in swarm.nodes):
         if slots := waiting.get(node.meta.id):
             message = f"{first_few(slots)} {'wait' if slots[1:] else 'waits'} for node {node.hostname}"
-            yield Finding("stateful", message, "problem", _waiting_fix(node, services[node.meta.id]))
+            yield Finding("stateful", message, "problem", _waiting_fix(swarm, node, services[node.meta.id]))
 
 
-def _waiting_fix(node: types.Node, service: str) -> str:
+def _waiting_fix(swarm: Swarm, node: types.Node, service: str) -> str:
     """Return the fix for an awaited node. It uses the ID, because the name can also mean a manager."""
+    if node.role == types.ROLE_MANAGER:
+        return f"Managers run no tasks. Run `swarmnet node demote {node.meta.id}`."
+    if fix := _rejoined_fix(swarm, [node]):
+        return fix
     if node.state == types.NODE_STATE_DOWN:
         return (
-            "Bring that node back. Only if it is switched off for good, give it up with "
+            f"{'Join its host again' if has_left(node) else 'Bring that node back'}. "
+            "Only if it is switched off for good, give it up with "
             f"`swarmnet node rm {node.meta.id}`: its replicas then start elsewhere, without their local data."
         )
     if node.availability == types.AVAILABILITY_DRAIN:
@@ -340,20 +367,34 @@ def _waiting_fix(node: types.Node, service: str) -> str:
     return f"Run `swarmnet service ps --no-trunc {shlex.quote(service)}` to see why."
 
 
+def _volumes(swarm: Swarm) -> Iterator[Finding]:
+    """Yield the slots that wait because of their volumes, and the workers that have too many to report."""
+    for view in (each for each in swarm.services if each.volume_waits):
+        fix = f"`swarmnet service ps --no-trunc {shlex.quote(view.service.spec.name)}` shows all its slots."
+        yield Finding("volumes", view.volume_waits[0], "problem", fix)
+    if full := [each.hostname for each in swarm.workers if each.capabilities.volumes.omitted]:
+        message = f"too many to report on {first_few(full)}, so new services may not find their data there"
+        yield Finding("volumes", message, fix="Remove unused ones: `swarmnet volume ls -f dangling=true`.")
+
+
 def _left_behind(swarm: Swarm) -> Iterator[Finding]:
-    """Yield a hint for each service whose slots have moved away from their volumes."""
+    """Yield a hint for each service, even a removed one, whose slots have moved away from their volumes."""
     nodes = {each.node.meta.id: each.node for each in swarm.nodes}
-    for view in (each for each in swarm.services if each.left_behind):
-        spec = view.service.spec
-        moves = [
-            f"{spec.name}.{each.slot}: {describe_left_behind(each.volumes, swarm.hostname(each.node_id))}"
-            for each in view.left_behind
+    specs = {each.service.spec.name: each.service.spec for each in swarm.services}
+    left = {(e.node_id, e.name): (e.service, e.slot) for view in swarm.nodes for e in view.left_behind}
+    for view in swarm.services:  # bound directories, and nodes before 0.7.0
+        for each in view.left_behind:
+            records = nodes.get(each.node_id, types.Node()).capabilities.volumes.copies
+            unreported = set(each.volumes) - {e.name for e in records if not e.bound}
+            left |= {(each.node_id, name): (view.service.spec.name, each.slot) for name in unreported}
+    for service, group in groupby(sorted((*slot, *copy) for copy, slot in left.items()), itemgetter(0)):
+        moves = [move[1:] for move in group]
+        texts = [
+            f"{service}.{n}: {describe_left_behind([name], swarm.hostname(id_))}" for n, id_, name in moves
         ]
-        yield Finding(
-            "volumes",
-            first_few(moves),
-            fix=return_advice(spec, nodes.get(view.left_behind[0].node_id, types.Node())),
-        )
+        _, node_id, name = moves[0]
+        fix = return_advice(specs.get(service), nodes.get(node_id, types.Node()), name)
+        yield Finding("volumes", first_few(texts), fix=fix)
 
 
 def _task_hints(swarm: Swarm) -> Iterator[Finding]:

@@ -229,3 +229,8 @@ def _parse(format_: str) -> Template:
     from swarmnet.cli.output.template import parse  # deferred for start-up time
 
     return parse(format_)
+
+
+def echo_warnings(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        echo(f"Warning: {warning}", err=True)

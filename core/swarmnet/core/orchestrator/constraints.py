@@ -154,6 +154,13 @@ def allowed(constraints: Sequence[str], node: types.Node) -> bool:
     return not constraints or all(each.allows(node) for each in _parsed(tuple(constraints)))
 
 
+def is_pinned(constraints: Sequence[str]) -> bool:
+    """Report whether the constraints name one node."""
+    return any(
+        each.equal and each.key in ("node.id", "node.hostname") for each in _parsed(tuple(constraints))
+    )
+
+
 @lru_cache(1024)
 def _parsed(texts: tuple[str, ...]) -> tuple[Constraint, ...]:
     return parse_constraints(texts)

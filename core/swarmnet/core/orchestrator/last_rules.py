@@ -56,6 +56,7 @@ class LastRules:
 def task_rules(spec: types.ServiceSpec, earlier: types.ServiceSpec | None = None) -> types.ServiceSpec:
     """Return the part of a service's spec that its running tasks follow, with `earlier`'s host ports too."""
     rules = types.ServiceSpec(name=spec.name, allow_to=spec.allow_to, egress_policy=spec.egress_policy)
+    rules.stateful = spec.stateful
     rules.endpoint.ports.extend((_host_ports(earlier) | _host_ports(spec)).values())
     return rules
 
@@ -68,8 +69,9 @@ def ruling_spec(state: State, task: types.Task) -> types.ServiceSpec:
 
 
 def update_rules(state: State, task: types.Task) -> None:
-    """Give a copy of a task the egress rules and host port sources that apply to it now."""
+    """Give a copy of a task the egress rules, host port sources and `stateful` that apply to it now."""
     spec, ruling = task.spec, ruling_spec(state, task)
+    spec.stateful = ruling.stateful
     if (spec.allow_to, spec.egress_policy) != (ruling.allow_to, ruling.egress_policy):
         spec.ClearField("allow_to")
         spec.allow_to.extend(ruling.allow_to)

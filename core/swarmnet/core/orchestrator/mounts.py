@@ -71,7 +71,11 @@ def file_system(mount: types.Mount) -> FileSystem | None:
 
 def local_volumes(spec: types.ServiceSpec) -> list[str]:
     """Return the names of the volumes that keep data on their node's disk for the slot's next task."""
-    return sorted({each.source for each in spec.mounts[:] if _is_local_volume(each)})
+    return sorted({each.source for each in local_mounts(spec)})
+
+
+def local_mounts(spec: types.ServiceSpec) -> list[types.Mount]:
+    return [each for each in spec.mounts[:] if _is_local_volume(each)]
 
 
 def _is_local_volume(mount: types.Mount) -> bool:

@@ -55,11 +55,13 @@ def describe_left_behind(volumes: Iterable[str], hostname: str) -> str:
     return f"its data in volume {', '.join(volumes)} stayed behind on node {hostname}"
 
 
-def return_advice(spec: types.ServiceSpec, node: types.Node) -> str:
-    """Return how a slot gets back to the data that it has left on a node."""
+def return_advice(spec: types.ServiceSpec | None, node: types.Node, volume: str) -> str:
+    """Return how a slot gets back to the data that it has left on a node. Its service may be gone."""
     from swarmnet.core.orchestrator.constraints import allowed  # deferred for start-up time
 
-    if not allowed(spec.constraints, node):
+    if spec is None:
+        how = "constrain a service to that node"
+    elif not allowed(spec.constraints, node):
         how = "change the service's constraints to select that node"
     elif spec.replicas > 1 or spec.stateful:  # a constraint would move all slots, or none
         how = "stop the service and copy it (`swarmnet volume inspect` shows the paths)"
@@ -70,5 +72,5 @@ def return_advice(spec: types.ServiceSpec, node: types.Node) -> str:
         )
     return (
         f"If you need that copy instead of the current one, {how}. "
-        "Otherwise do nothing: the next update that replaces the task ends this hint."
+        f"If not, delete it with `swarmnet volume rm --node {node.meta.id} {shlex.quote(volume)}`."
     )

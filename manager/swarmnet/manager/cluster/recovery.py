@@ -26,6 +26,9 @@ from swarmnet.core.identity.listed_keys import mark_keys_stale
 from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.encrypting import needs_esp
+from swarmnet.core.orchestrator.mounts import local_volumes
+from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.slots.volumes.homes import Homes
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Applied, State, Transaction
@@ -79,6 +82,7 @@ def become_only_manager(
     mark_keys_stale(transaction)
     forget_last_networks(transaction)
     _mark_running_tasks(transaction)
+    _await_volumes(transaction)
     change(transaction)
     replace_endpoint_key(transaction, now, older_state=True)
     period_s = terms_of(transaction.cluster()).period_s
@@ -89,12 +93,29 @@ def become_only_manager(
     outcome = state.apply(index, command.SerializeToString())
     assert isinstance(outcome, Applied), "no concurrent writer exists"
     state.touch_all_tables()
+    state.get_index(Homes).mark_recovered()
+
+
+def _await_volumes(transaction: Transaction) -> None:
+    """Mark the workers' reports of their volumes as outdated."""
+    for node in transaction.scan(types.Node):
+        if node.role == types.ROLE_WORKER:
+            changed = transaction.edit(node)
+            changed.volumes_awaited = not node.capabilities.network_only
+            changed.ClearField("recovered_in_use")
+            transaction.put(changed)
 
 
 def _mark_running_tasks(transaction: Transaction) -> None:
     """Tell workers which tasks have started, since they may have ended and forgotten them by now."""
     for task in transaction.scan(types.Task):
-        if task.service_id and task.state == types.TASK_STATE_RUNNING and not task.spec.mesh:
+        # One that was about to start could otherwise do so on a copy that its slot has left since.
+        may_have_moved = is_on_node(task) and local_volumes(task.spec)
+        if (
+            task.service_id
+            and (task.state == types.TASK_STATE_RUNNING or may_have_moved)
+            and not task.spec.mesh
+        ):
             changed = transaction.edit(task)
             changed.restored = True
             transaction.put(changed)

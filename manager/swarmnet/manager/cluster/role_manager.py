@@ -175,6 +175,7 @@ def _become_manager(node: types.Node) -> None:
     node.role, node.state = types.ROLE_MANAGER, types.NODE_STATE_READY
     node.fenced, node.demoted = False, False
     set_node_message(node, "")
+    volumes = node.capabilities.volumes.SerializeToString()
     for worker_field in (
         "data_path_address",
         "data_path_translated",
@@ -184,6 +185,8 @@ def _become_manager(node: types.Node) -> None:
         *_CERTIFICATE_FIELDS,
     ):
         node.ClearField(worker_field)
+    if volumes:  # they stay on its disk
+        node.capabilities.volumes.ParseFromString(volumes)
 
 
 def _become_worker(node: types.Node) -> None:

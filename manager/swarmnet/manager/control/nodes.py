@@ -7,8 +7,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.hosts import is_host_name
 from swarmnet.core.identity.node_status import set_node_message
-from swarmnet.core.identity.roles import wanted_role
+from swarmnet.core.identity.roles import is_being_promoted, wanted_role
 from swarmnet.core.ids import check_name
+from swarmnet.core.orchestrator.slots.volumes.copies import Copies
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
@@ -16,7 +17,9 @@ from swarmnet.manager.cluster.roles import check_majority, check_promotable, che
 from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
+from swarmnet.manager.control.data_warnings import drain_warnings, removal_warnings
 from swarmnet.manager.control.locking import lock_status
+from swarmnet.manager.control.slot_data import left_on
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.keymanager import rekey_without
 from swarmnet.manager.network.removal_warnings import plaintext_warnings
@@ -27,16 +30,21 @@ class NodeHandlers(HandlerGroup):
     async def ListNodes(
         self, request: control.ListNodesRequest, context: object
     ) -> control.ListNodesResponse:
+        copies = Copies(Transaction(self._store.state))
+
         def describe(node: types.Node) -> control.ListNodesResponse:
-            return control.ListNodesResponse(nodes=[self._node_view(node)])
+            return control.ListNodesResponse(nodes=[self._node_view(node, copies)])
 
         return await self._list(request, types.Node, lookup.node, control.ListNodesResponse, describe)
 
     async def GetNode(self, request: control.GetRequest, context: object) -> control.NodeView:
         return self._node_view(lookup.node(self._store.state, lookup.ref_of(request)))
 
-    def _node_view(self, node: types.Node) -> control.NodeView:
-        view = control.NodeView(node=node)
+    def _node_view(self, node: types.Node, copies: Copies | None = None) -> control.NodeView:
+        state = self._store.state
+        view = control.NodeView(
+            node=node, left_behind=left_on(state, node, copies or Copies(Transaction(state)))
+        )
         if node.role == types.ROLE_MANAGER:
             managers = self._context.managers
             reachable = managers.reachable(node.meta.id)
@@ -66,6 +74,7 @@ class NodeHandlers(HandlerGroup):
             )
         call, ref = call_of(request), lookup.ref_of(request)
         find = lookup.exact_node if request.accept_certificate else lookup.node
+        warnings: list[str] = []
 
         def decide(transaction: Transaction) -> types.Node:
             if first := self._first_result(call, types.Node, lambda state: find(state, ref)):
@@ -85,9 +94,13 @@ class NodeHandlers(HandlerGroup):
             node.labels.update(request.labels)
             self._apply_trust_decisions(transaction, node, request)
             transaction.put(node)
+            if request.availability == types.AVAILABILITY_DRAIN or (request.role and is_being_promoted(node)):
+                warnings[:] = drain_warnings(transaction, node)
             return node
 
-        return self._node_view(await self._commit_change(decide, call))
+        view = self._node_view(await self._commit_change(decide, call))
+        view.warnings.extend(warnings)
+        return view
 
     async def RemoveNode(
         self, request: control.RemoveNodeRequest, context: object
@@ -114,7 +127,8 @@ class NodeHandlers(HandlerGroup):
             warnings = plaintext_warnings(
                 self._store.state, removed, self._context.may_have, is_connected=is_connected
             )
-            return control.RemoveNodeResponse(id=removed.meta.id, warnings=warnings)
+            about_data = removal_warnings(Transaction(self._store.state), removed)
+            return control.RemoveNodeResponse(id=removed.meta.id, warnings=[*warnings, *about_data])
 
         return await self._store.transact(decide)
 

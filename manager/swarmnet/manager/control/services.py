@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import cached_property
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat import wording
 from swarmnet.core.errors import AlreadyExists, Cause, FailedPrecondition, InvalidArgument
-from swarmnet.core.ids import check_name
+from swarmnet.core.ids import ID_LENGTH, check_name
+from swarmnet.core.limits import MAX_OMITTED_SERVICES
 from swarmnet.core.orchestrator.access_changes import Addition, describe_service_changes
 from swarmnet.core.orchestrator.fixed_addresses import check_single_task
 from swarmnet.core.orchestrator.image_names import pinned
@@ -24,10 +26,11 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
+from swarmnet.manager.control.data_warnings import service_warnings
 from swarmnet.manager.control.keys import missed_key_hint
 from swarmnet.manager.control.paging import Position, list_page
 from swarmnet.manager.control.policy import check_nodes_confine, check_rules
-from swarmnet.manager.control.slot_data import left_volumes, slot_hint, waiting_slots
+from swarmnet.manager.control.slot_data import left_volumes, slot_hint, volume_waits, waiting_slots
 from swarmnet.manager.control.specs import image_updates
 from swarmnet.manager.control.specs.addresses import record_upcoming, resolve_addresses
 from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
@@ -43,7 +46,7 @@ from swarmnet.manager.control.specs.service_spec import (
 )
 from swarmnet.manager.control.specs.task_spec import resolve_files
 from swarmnet.manager.control.specs.templates import check_templates
-from swarmnet.manager.control.specs.warnings import access_warnings, data_warnings, warnings_of
+from swarmnet.manager.control.specs.warnings import access_warnings, warnings_of
 from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 from swarmnet.manager.server.identity import current_caller
 
@@ -80,6 +83,7 @@ class ServiceHandlers(HandlerGroup):
                 _resolve_references(transaction, service.spec)
                 ignored = resolve_addresses(transaction, service.spec)
                 record_upcoming(transaction, service, request.upcoming_addresses)
+                _record_stack_file(service, request)
                 check_templates(transaction, service.spec)
                 check_managers(transaction, service.spec)
                 resolve_ports(transaction, service_id, service.spec, seconds(self._store.now()))
@@ -90,7 +94,8 @@ class ServiceHandlers(HandlerGroup):
                 return control.CreateServiceResponse(id=service_id)
             taken = created.spec
             check_same_credentials(transaction, taken, request, self._store.state.applied(call.key))
-            warnings = [*image.warnings(taken), *warnings_of(transaction, taken), *data_warnings(taken)]
+            warnings = [*image.warnings(taken), *warnings_of(transaction, taken)]
+            warnings += self._data_warnings(transaction, created, None)
             return control.CreateServiceResponse(id=service_id, warnings=ignored + warnings)
 
         return await self._store.transact(decide, call)
@@ -113,6 +118,7 @@ class ServiceHandlers(HandlerGroup):
     ) -> control.ServiceView:
         check_replicas(request.replicas)
         call, ref = call_of(request), lookup.ref_of(request)
+        warnings: list[str] = []
 
         def decide(transaction: Transaction) -> types.Service:
             if first := self._first_service(call, ref):
@@ -125,11 +131,20 @@ class ServiceHandlers(HandlerGroup):
                     hint="A global service has one task on each node; use constraints to choose nodes.",
                 )
             if service.spec.replicas != request.replicas:
+                before = transaction.edit(service).spec
                 _scale(service, request.replicas, seconds(self._store.now()))
                 transaction.put(service)
+                warnings[:] = self._data_warnings(transaction, service, before)
             return service
 
-        return self._service_view(await self._commit_change(decide, call))
+        view = self._service_view(await self._commit_change(decide, call))
+        view.warnings.extend(warnings)
+        return view
+
+    def _data_warnings(
+        self, transaction: Transaction, service: types.Service, before: types.ServiceSpec | None
+    ) -> Iterator[str]:
+        return service_warnings(transaction, service, before, seconds(self._store.now()))
 
     def _first_service(self, call: Call, ref: str) -> types.Service | None:
         return self._first_result(call, types.Service, lambda state: lookup.service(state, ref))
@@ -172,14 +187,15 @@ class ServiceHandlers(HandlerGroup):
                 if (spec.image, spec.health) != (service.spec.image, service.spec.health):
                     check_host_health_options(spec)  # an unchanged check may date from 0.1.0
                 changes[:] = describe_service_changes(service.spec, spec)
-                has_upcoming = record_upcoming(transaction, service, request.upcoming_addresses)
-                if _apply_spec(service, spec, seconds(self._store.now())) or has_upcoming:
+                has_news = record_upcoming(transaction, service, request.upcoming_addresses)
+                has_news |= _record_stack_file(service, request)
+                if _apply_spec(service, spec, seconds(self._store.now())) or has_news:
                     transaction.put(service)
             return service
 
         service = await self._commit_change(decide, call)
         warnings = [*image.warnings(service.spec), *warnings_of(Transaction(self._store.state), service.spec)]
-        warnings += [*address_warnings, *data_warnings(service.spec, before)]
+        warnings += [*address_warnings, *self._data_warnings(Transaction(self._store.state), service, before)]
         view = self._service_view(service)
         view.access_changes.extend(changes)
         return control.UpdateServiceResponse(
@@ -251,8 +267,8 @@ class ServiceHandlers(HandlerGroup):
             service.previous_spec.CopyFrom(left)
             changes[:] = describe_service_changes(left, service.spec, rollback=True)
             changes.extend(access_warnings(transaction, service.spec))
-            changes.extend(data_warnings(service.spec, left))
             transaction.put(service)
+            changes.extend(self._data_warnings(transaction, service, left))
             return service
 
         view = self._service_view(await self._commit_change(decide))
@@ -305,6 +321,7 @@ class ServiceHandlers(HandlerGroup):
         view.hints.extend(hints)
         view.network_hints.extend(each for each in hints if isinstance(each, NetworkHint))
         view.waiting.extend(waiting_slots(self._store.state, service, seconds(self._store.now())))
+        view.volume_waits.extend(volume_waits(self._store.state, view))
         view.left_behind.extend(left_volumes(self._store.state, tasks))
         return view
 
@@ -319,6 +336,23 @@ def _spec_from_request(
     spec = validated_spec(request.spec)
     spec.as_given = request.as_given
     return spec
+
+
+def _record_stack_file(
+    service: types.Service, request: control.CreateServiceRequest | control.UpdateServiceRequest
+) -> bool:
+    """Store which services the request's stack file omits, if it says so. Report whether that changed."""
+    omitted = request.stack_file.omitted
+    if len(omitted) > MAX_OMITTED_SERVICES or any(len(each) > ID_LENGTH for each in omitted):
+        raise InvalidArgument(
+            f"stack_file.omitted must be at most {MAX_OMITTED_SERVICES} service IDs",
+            hint="Deploy the stack with --prune.",
+        )
+    is_known = service.HasField("stack_file") and service.stack_file == request.stack_file
+    if is_known or not request.HasField("stack_file"):
+        return False
+    service.stack_file.CopyFrom(request.stack_file)
+    return True
 
 
 def _check_name_free(transaction: Transaction, name: str) -> None:

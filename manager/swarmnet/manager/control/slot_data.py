@@ -3,41 +3,78 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import Placement
-from swarmnet.core.orchestrator.slots.destination import ANYWHERE, Destinations
+from swarmnet.core.orchestrator.slots.destination import Destination, Destinations
+from swarmnet.core.orchestrator.slots.volumes.copies import Copies
+from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
 from swarmnet.core.orchestrator.task_display import describe_left_behind, return_advice
+from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control.node_queries.uses import expand_names
+
+_MAX_WAITS: Final = 5
 
 
 def waiting_slots(state: State, service: types.Service, now: float) -> Iterator[control.SlotOnNode]:
     """Yield the slots of a stateful service whose node is silent, or cannot take their next task."""
     if not service.spec.stateful:
         return
-    placement, destinations = state.get_index(Placement), Destinations(Transaction(state))
+    placement, destinations = state.get_index(Placement), Destinations(Transaction(state), now)
     for task in placement.tasks_of(service.meta.id).values():
         node_id = task.node_id if task.unreachable else ""
         if is_wanted(task) and _is_pending(task) and seconds(task.not_before) <= now:
-            node_id = (destinations.of(task, lambda *_: True) or ANYWHERE).node_id
+            found = destinations.of(task, lambda *_: True)
+            node_id = found.node_id if isinstance(found, Destination) and found.advice else ""
         if node_id:
             placed = types.Task(service_id=task.service_id, slot=task.slot, node_id=node_id, spec=task.spec)
             volumes = expand_names(state, placed, local_volumes(task.spec))
             yield control.SlotOnNode(slot=task.slot, node_id=node_id, volumes=volumes)
 
 
+def volume_waits(state: State, view: control.ServiceView) -> list[str]:
+    """Return why the first few slots wait because of their volumes, except those in `view.waiting`."""
+    known, pending = (
+        {e.slot for e in view.waiting},
+        state.get_index(Placement).unplaced_of(view.service.meta.id),
+    )
+    waiting = (
+        e for e in pending.values() if e.slot not in known and reason_of(e) == types.TASK_REASON_VOLUME
+    )
+    return [f"{SlotName(each.spec.name, each.slot)}: {each.message}" for each in islice(waiting, _MAX_WAITS)]
+
+
+def left_on(state: State, node: types.Node, copies: Copies) -> Iterator[types.LeftVolume]:
+    """Yield the unused copies on a node that a slot has left. Operators cannot remove bound directories."""
+    for name in sorted({each.name for each in node.capabilities.volumes.copies if not each.bound}):
+        if state.get_index(Homes).left_by(name, node.meta.id):
+            copy = copies.named(name).get(node.meta.id)
+            if copy is not None and copy.is_left_behind:
+                slot = min(copy.left_by & copy.recorded.keys() or copy.left_by)
+                yield types.LeftVolume(node_id=node.meta.id, name=name, **slot._asdict())
+
+
+def _still_left(state: State, task: types.Task) -> list[str]:
+    """Return the volumes in a task's `left_behind` that were neither removed nor taken since."""
+    left, own = task.left_behind, SlotName(task.spec.name, task.slot)
+    return [name for name in left.names if own in state.get_index(Homes).left_by(name, left.node_id)]
+
+
 def left_volumes(state: State, tasks: Iterable[types.Task]) -> list[control.SlotOnNode]:
     """Return the volumes that the tasks' slots have left on nodes that are still in the swarm."""
     moved = {each.slot: each for each in tasks if each.HasField("left_behind") and is_wanted(each)}
     return [
-        control.SlotOnNode(slot=task.slot, node_id=task.left_behind.node_id, volumes=task.left_behind.names)
+        control.SlotOnNode(slot=task.slot, node_id=task.left_behind.node_id, volumes=names)
         for task in moved.values()
-        if state.get(types.Node, task.left_behind.node_id) is not None
+        if (names := _still_left(state, task))
     ]
 
 
@@ -47,15 +84,20 @@ def slot_hint(state: State, task: types.Task) -> str:
         return task.message
     if task.stand_in == types.STAND_IN_EXTRA:
         return "it has an extra task until its unreachable one returns or is replaced"
-    if _is_pending(task) and (state.get(types.Service, task.service_id) or task).spec.stateful:
+    spec = (state.get(types.Service, task.service_id) or task).spec
+    if _is_pending(task) and (spec.stateful or reason_of(task) == types.TASK_REASON_VOLUME):
         return task.message
     if not task.HasField("left_behind") or not is_wanted(task):
-        return ""
+        return task.volume_warning if is_wanted(task) or is_job(spec) else ""
     left = task.left_behind
     if (node := state.get(types.Node, left.node_id)) is None:
         return f"{describe_left_behind(left.names, left.node_id)}, which was removed"
-    spec = (state.get(types.Service, task.service_id) or task).spec
-    return f"{describe_left_behind(left.names, node.hostname)}. {return_advice(spec, node)}"
+    names = _still_left(state, task)
+    return (
+        f"{describe_left_behind(names, node.hostname)}. {return_advice(spec, node, names[0])}"
+        if names
+        else ""
+    )
 
 
 def _is_pending(task: types.Task) -> bool:

@@ -87,7 +87,14 @@ def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> 
     sent.state = types.TASK_STATE_ASSIGNED
     for reported in ("message", "exit_code", "container_id", "state_at", "started_at", "kept", "retained"):
         sent.ClearField(reported)
-    for managers_only in ("unreachable", "stand_in", "left_behind", "reason", "message_crc"):
+    for managers_only in (
+        "unreachable",
+        "stand_in",
+        "left_behind",
+        "volume_warning",
+        "reason",
+        "message_crc",
+    ):
         sent.ClearField(managers_only)
     for stamped in ("version", "updated_at"):
         sent.meta.ClearField(stamped)

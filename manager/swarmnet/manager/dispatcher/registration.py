@@ -21,6 +21,7 @@ from swarmnet.core.errors import (
 from swarmnet.core.identity.listed_keys import Credential, awaits_report, confirm_node_key
 from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.ids import check_name
+from swarmnet.core.limits import NODE_DESCRIPTION_BYTES
 from swarmnet.core.network.gossip.wire_ids import Malformed, check_address
 from swarmnet.core.network.keys.pair_key import check_public, check_signing_key
 from swarmnet.core.network.nat_causes import USE_VPN, seen_public_address
@@ -32,7 +33,6 @@ from swarmnet.manager.compat.derivations import keep_unpaired, list_if_unsigned
 from swarmnet.manager.dispatcher.liveness import Changes
 
 _LONGEST_HOSTNAME: Final = 253
-_LARGEST_HELLO_BYTES: Final = 64 * 1024
 
 
 class DataPathAddresses:
@@ -156,10 +156,10 @@ def check_hello(hello: dispatcher.Hello) -> None:
 
 
 def check_size(description: dispatcher.Hello | types.NodeCapabilities) -> None:
-    if description.ByteSize() > _LARGEST_HELLO_BYTES:
+    if description.ByteSize() > NODE_DESCRIPTION_BYTES:
         raise InvalidArgument(
             f"a worker's description of {description.ByteSize()} bytes is above the limit of "
-            f"{_LARGEST_HELLO_BYTES}",
+            f"{NODE_DESCRIPTION_BYTES}",
             hint="Keep fewer images in the worker's image store.",
         )
 
@@ -194,6 +194,8 @@ def register(
     changed.signs_hello = bool(hello.proof)
     list_if_unsigned(transaction, changed)
     changed.capabilities.CopyFrom(hello.capabilities)
+    if node.volumes_awaited:  # its first assignment will stop the tasks that the recovered state lacks
+        changed.volumes_awaited, changed.recovered_in_use[:] = False, hello.volumes_in_use
     changed.state = types.NODE_STATE_READY
     set_node_message(changed, "")
     changed.stand_in_node_id = ""

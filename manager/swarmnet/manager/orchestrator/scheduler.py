@@ -19,10 +19,13 @@ from swarmnet.core.orchestrator.generic_resources import choose
 from swarmnet.core.orchestrator.impairments import cut_off_nodes, fenced_nodes, transports_of
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import Placement, host_ports, is_on_node, needs_room
-from swarmnet.core.orchestrator.slots.destination import Destinations
+from swarmnet.core.orchestrator.slots.destination import Destination, Destinations
 from swarmnet.core.orchestrator.slots.evictions import Room
+from swarmnet.core.orchestrator.slots.nodes import is_drained
 from swarmnet.core.orchestrator.slots.start_first import Predecessors, starts_first
 from swarmnet.core.orchestrator.slots.updates import proven_spec
+from swarmnet.core.orchestrator.slots.volumes.names import slot_task
+from swarmnet.core.orchestrator.slots.volumes.search import Blocked, is_single, list_nodes
 from swarmnet.core.orchestrator.task_names import endpoint_names
 from swarmnet.core.orchestrator.task_reasons import set_task_message
 from swarmnet.core.orchestrator.tasks import is_wanted, waiting_message
@@ -67,6 +70,9 @@ class Scheduler:
         self._unschedulable = Unschedulable()
         self._watchers: dict[str, set[str]] = defaultdict(set)
         """The ids of the services with a pending task whose destination depends on a node, by node id."""
+        self._copy_watchers: set[str] = set()
+        """The ids of the services with a pending task whose destination depends on all copies of a volume."""
+        self._leading_since: float | None = None
         self._held: set[tuple[str, str]] = set()
         """The node and task ids of the room that was held in the last pass."""
         self._restart_at: dict[str, dict[str, float]] = {}
@@ -79,7 +85,8 @@ class Scheduler:
         if self._queue.begin(transaction, now):
             self._unschedulable.clear()
             self._restart_at.clear()
-        work, unexplained = _Pass(transaction, now), list[_Unexplained]()
+        self._leading_since = self._leading_since or now
+        work, unexplained = _Pass(transaction, now, self._leading_since), list[_Unexplained]()
         held = {(each.node_id, each.meta.id) for each in work.held.values()}
         self._changed.update(node_id for node_id, _ in self._held - held)
         self._held = held
@@ -97,6 +104,9 @@ class Scheduler:
 
     def _concerned(self, change: Event, transaction: Transaction) -> Iterable[str]:
         """Return the services to requeue for a store event, and note nodes that may have gained capacity."""
+        if self._copy_watchers and _changes_copies(change):
+            self._queue.add(*sorted(self._copy_watchers))
+            self._copy_watchers.clear()
         match change.old, change.new:
             case types.Task() as old, (types.Task() | None) as new if is_on_node(old):
                 if new is not None and is_on_node(new):
@@ -129,17 +139,17 @@ class Scheduler:
         """
         recorded, until = self._restart_at.pop(service_id, {}), dict[str, float]()
         groups: dict[TaskGroup, int] = defaultdict(int)
-        settled = True
+        settled, waiting, deadlines = True, list[_Unexplained](), list[float | None]()
         for task in work.pending(service_id):
             if (left_s := max(self._left_s(task, recorded, work.now), work.orphan_wait_s(task))) > 0:
                 until[task.meta.id] = self._queue.time_s + left_s
                 continue
-            for node_id in work.destinations.deciding_nodes(task):
-                self._watchers[node_id].add(service_id)
-            if (destination := work.destinations.of(task, work.would_fit)) is None:
+            if not isinstance(destination := self._watch_destination(task, work), Destination):
+                waiting += [(task, destination.reason, types.TASK_REASON_VOLUME)] if destination else []
                 continue
+            deadlines.append(destination.until)
             bound = _bound_to(task, destination.node_id)
-            group = group_of(bound)
+            group = group_of(bound, destination.avoid)
             if not (reason := self._unschedulable.reason(group)):
                 if work.is_full:
                     self._restart_at[service_id] = {**recorded, **until}
@@ -155,15 +165,23 @@ class Scheduler:
                 continue
             groups[group] += 1
             reason = "; ".join(filter(None, [reason, destination.advice]))
-            if task.message != reason:
-                unexplained.append((task, reason))
-                settled = False
+            code = types.TASK_REASON_VOLUME if destination.advice else types.TASK_REASON_UNSPECIFIED
+            waiting.append((task, reason, code))
+        unexplained += (outdated := [each for each in waiting if each[0].message != each[1]])
         self._unschedulable.count(service_id, groups)
         if until:
             self._restart_at[service_id] = until
-        if settled:
-            first = min(until.values(), default=None)
-            self._queue.settle(service_id, None if first is None else work.now + first - self._queue.time_s)
+        if settled and not outdated:
+            deadlines += (work.now + each - self._queue.time_s for each in until.values())
+            self._queue.settle(service_id, soonest(*deadlines))
+
+    def _watch_destination(self, task: types.Task, work: _Pass) -> Destination | Blocked | None:
+        """Return a task's destination, and have its service queued when that may have changed."""
+        for node_id in work.destinations.deciding_nodes(task):
+            self._watchers[node_id].add(task.service_id)
+        if work.destinations.depends_on_copies(task):
+            self._copy_watchers.add(task.service_id)
+        return work.destinations.of(task, work.would_fit)
 
     def _left_s(self, task: types.Task, recorded: Mapping[str, float], now: float) -> float:
         """Return the task's remaining restart delay, capped at the original delay in case clocks jump."""
@@ -180,8 +198,17 @@ def room_finder(transaction: Transaction, now: float) -> Callable[[types.Service
     return _Pass(transaction, now).room_for
 
 
-_Unexplained: TypeAlias = tuple[types.Task, str]
+_Unexplained: TypeAlias = tuple[types.Task, str, "types.TaskReason.ValueType"]
 """An unschedulable task and the reason to write to its status."""
+
+
+def _changes_copies(change: Event) -> bool:
+    if change.kind is not types.Task:
+        return change.kind in (types.Node, types.Service)
+    old, new = (
+        isinstance(e, types.Task) and is_on_node(e) and bool(e.spec.mounts) for e in (change.old, change.new)
+    )
+    return old != new
 
 
 def _bound_to(task: types.Task, node_id: str) -> types.Task:
@@ -228,7 +255,7 @@ class _Candidates:
 class _Pass:
     """One scheduler pass, with node usage that is updated as tasks are placed."""
 
-    def __init__(self, transaction: Transaction, now: float) -> None:
+    def __init__(self, transaction: Transaction, now: float, leading_since: float = 0.0) -> None:
         self.now = now
         self._batch = Batch()
         self._evaluations = 0
@@ -242,7 +269,7 @@ class _Pass:
         """The results of the FIXED filters, cached by `Requirements.fixed`, which most services share."""
         self._predecessors: dict[str, Predecessors] = {}
         self._cut_off: dict[frozenset[int], set[str]] = {}
-        self.destinations = Destinations(transaction)
+        self.destinations = Destinations(transaction, now, leading_since)
         self.held = {(each.service_id, each.slot): each for each in self.destinations.held_room()}
         """The ended tasks whose room only their own slot may use, by service id and slot."""
 
@@ -289,9 +316,9 @@ class _Pass:
         if self._held_for(task) and self.fits(task, task.node_id):
             self._usage.remove(self.held.pop((task.service_id, task.slot)))
         if (candidates := self._candidates.get(group)) is None:
-            candidates = self._candidates[group] = self._find_candidates(needs)
+            candidates = self._candidates[group] = self._find_candidates(needs, group.avoid)
         if (node := candidates.least_loaded(needs)) is None:
-            return self.explain(task)
+            return self.explain(task, group.avoid)
         # Read these as preconditions, so that a concurrent change to them makes the decision be retried.
         self._transaction.get(types.Node, node.meta.id)
         networks = [self._transaction.get(types.Network, each) for each in task.spec.networks]
@@ -304,7 +331,7 @@ class _Pass:
                 interface.names[:] = endpoint_names(assigned, node)
         if needs.generic:
             assigned.generic_resources.extend(choose(generic_left(needs, node), needs.generic))
-        if (event := self.destinations.record_move(assigned, node)) is not None:
+        for event in self.destinations.record(assigned, node):
             self._transaction.add_event(event)
         self._usage.add(assigned)
         for spread in self._spreads[task.service_id].values():
@@ -362,10 +389,10 @@ class _Pass:
         slot = task.service_id, task.slot
         return [e for e in there.values() if not is_wanted(e) or (e.service_id, e.slot) == slot]
 
-    def explain(self, task: types.Task) -> str:
+    def explain(self, task: types.Task, avoid: frozenset[str]) -> str:
         self._evaluations += self.count
         needs = self._requirements_of(task, group_of(task))
-        nodes, reasons = self._apply_fixed_filters(needs)
+        nodes, reasons = self._apply_fixed_filters(needs, avoid)
         if task.node_id and not (nodes or reasons):
             reasons = ["its node is no longer a worker"]
         with self._usage.without(self._held_for(task)):
@@ -373,11 +400,11 @@ class _Pass:
 
     def write_reasons(self, unexplained: Iterable[_Unexplained]) -> None:
         """Write the reasons to the unschedulable tasks' status messages, until the batch is full."""
-        for task, reason in unexplained:
+        for task, reason, code in unexplained:
             if self._batch.full:
                 break
             changed = self._transaction.edit(task)
-            set_task_message(changed, reason)
+            set_task_message(changed, reason, code)
             self._transaction.put(changed)
             self._batch.add(changed)
 
@@ -390,9 +417,9 @@ class _Pass:
             )
         return self._requirements[group]
 
-    def _find_candidates(self, needs: Requirements) -> _Candidates:
+    def _find_candidates(self, needs: Requirements, avoid: frozenset[str]) -> _Candidates:
         self._evaluations += 1 if needs.task.node_id else self.count
-        task, nodes = needs.task, self._apply_fixed_filters(needs)[0]
+        task, nodes = needs.task, self._apply_fixed_filters(needs, avoid)[0]
         if needs_room(task.spec):
             nodes = [node for node in nodes if has_room(needs, node)]
         preferences, tasks = tuple(task.spec.placement_preferences), self._usage.of_service[task.service_id]
@@ -430,7 +457,7 @@ class _Pass:
     def room_for(self, service: types.Service) -> Room:
         """Return the best node that the replacement of one of the service's evicted tasks can get."""
         spec = proven_spec(service)
-        if service.spec.stateful and local_volumes(spec):
+        if local_volumes(spec) and (service.spec.stateful or self._is_tied_to_drained(service)):
             return Room.NONE
         task = types.Task(service_id=service.meta.id, spec=spec, spec_version=service.spec_version)
         needs, impaired, best = self._requirements_of(task, group_of(task)), self._impaired(task), Room.NONE
@@ -444,7 +471,15 @@ class _Pass:
                     best = Room.LATER if fits_on_return(needs, node) else best
         return best
 
-    def _apply_fixed_filters(self, needs: Requirements) -> Filtered:
+    def _is_tied_to_drained(self, service: types.Service) -> bool:
+        """Report whether a single replica reads a stateful service's volume on a drained node."""
+        found = is_single(service.spec) and self.destinations.by_volumes(
+            slot_task(service, 1), self.would_fit
+        )
+        node = self._transaction.peek(types.Node, found.node_id) if isinstance(found, Destination) else None
+        return isinstance(found, Blocked) or (node is not None and is_drained(node))
+
+    def _apply_fixed_filters(self, needs: Requirements, avoid: frozenset[str]) -> Filtered:
         """Apply the filters that do not depend on load. A task that names a node tries only that one."""
         if node_id := needs.task.node_id:
             node = self._transaction.peek(types.Node, node_id)
@@ -453,7 +488,11 @@ class _Pass:
             )
         if needs.fixed not in self._fixed:
             self._fixed[needs.fixed] = apply_filters(FIXED, needs, self._workers)
-        return self._fixed[needs.fixed]
+        nodes, reasons = self._fixed[needs.fixed]
+        if avoid and (avoided := [each for each in nodes if each.meta.id in avoid]):
+            reasons = [*reasons, f"its volumes rule out {list_nodes(avoided)}"]
+            nodes = [each for each in nodes if each.meta.id not in avoid]
+        return nodes, reasons
 
     def put_placed(self) -> None:
         """Sign the endpoints of the tasks placed in this pass, and write the tasks to the transaction."""

@@ -31,14 +31,17 @@ class TaskGroup(NamedTuple):
     task_id: str
     spec_version: int
     node_id: str
+    avoid: frozenset[str]
+    """The ids of the nodes that the tasks' volumes rule out."""
 
 
-def group_of(task: types.Task) -> TaskGroup:
+def group_of(task: types.Task, avoid: frozenset[str] = frozenset()) -> TaskGroup:
     return TaskGroup(
         task.service_id,
         "" if task.service_id and not task.node_id else task.meta.id,
         task.spec_version,
         task.node_id,
+        avoid,
     )
 
 
@@ -47,7 +50,7 @@ class Nodes(Protocol):
 
     def fits(self, task: types.Task, node_id: str) -> bool: ...
 
-    def explain(self, task: types.Task) -> str: ...
+    def explain(self, task: types.Task, avoid: frozenset[str]) -> str: ...
 
     @property
     def count(self) -> int: ...
@@ -114,7 +117,7 @@ class Unschedulable:
             group = next(iter(self._unchecked))
             node_ids = self._unchecked.pop(group)
             task = self._unplaced[group.service_id][group].task
-            if any(nodes.fits(task, each) for each in node_ids):
+            if any(nodes.fits(task, each) for each in node_ids - group.avoid):
                 self._drop(group)
                 del self._unplaced[group.service_id][group]
                 yield group.service_id
@@ -134,7 +137,7 @@ class Unschedulable:
                 continue
             del self._outdated[group]
             entry.at, before = steady(now), entry.reason
-            entry.reason = nodes.explain(entry.task)
+            entry.reason = nodes.explain(entry.task, group.avoid)
             if entry.reason != before:
                 yield group.service_id
 

@@ -776,6 +776,8 @@ class NodeView(_message.Message):
     SELF_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
     AWAITED_FIELD_NUMBER: _builtins.int
+    LEFT_BEHIND_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     manager_status: _builtins.str
     """"Leader", "Reachable", "Unreachable", or empty for a worker"""
     self: _builtins.bool
@@ -788,6 +790,14 @@ class NodeView(_message.Message):
     """A ready worker has no session, or has not reported its tasks in it, so their states may be stale. Since 0.6.0."""
     @_builtins.property
     def node(self) -> _types_pb2.Node: ...
+    @_builtins.property
+    def left_behind(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LeftVolume]:
+        """its unused volumes that a slot has left. Since 0.7.0"""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """only from UpdateNode: what a drain or promotion means for data. Since 0.7.0"""
+
     def __init__(
         self_,  # pyright: ignore[reportSelfClsParameterName]
         *,
@@ -796,10 +806,12 @@ class NodeView(_message.Message):
         self: _builtins.bool = ...,
         lock: _builtins.str = ...,
         awaited: _builtins.bool = ...,
+        left_behind: _abc.Iterable[_types_pb2.LeftVolume] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "lock", b"lock", "manager_status", b"manager_status", "node", b"node", "self", b"self"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "left_behind", b"left_behind", "lock", b"lock", "manager_status", b"manager_status", "node", b"node", "self", b"self", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2003,6 +2015,7 @@ class CreateServiceRequest(_message.Message):
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     UPCOMING_ADDRESSES_FIELD_NUMBER: _builtins.int
+    STACK_FILE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """as in CreateNetworkRequest"""
     as_given: _builtins.bytes
@@ -2017,6 +2030,10 @@ class CreateServiceRequest(_message.Message):
     def upcoming_addresses(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FixedAddress]:
         """Fixed addresses that the caller will request next. All other free addresses are allocated first. Since 0.6.0."""
 
+    @_builtins.property
+    def stack_file(self) -> _types_pb2.StackFile:
+        """A stateful service does not begin to share a volume with a service that its file omits. Since 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -2025,10 +2042,11 @@ class CreateServiceRequest(_message.Message):
         registry_auth: _types_pb2.RegistryAuth | None = ...,
         as_given: _builtins.bytes = ...,
         upcoming_addresses: _abc.Iterable[_types_pb2.FixedAddress] | None = ...,
+        stack_file: _types_pb2.StackFile | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec", "stack_file", b"stack_file"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "registry_auth", b"registry_auth", "request_id", b"request_id", "spec", b"spec", "upcoming_addresses", b"upcoming_addresses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "registry_auth", b"registry_auth", "request_id", b"request_id", "spec", b"spec", "stack_file", b"stack_file", "upcoming_addresses", b"upcoming_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2072,6 +2090,8 @@ class ServiceView(_message.Message):
     WAITING_FIELD_NUMBER: _builtins.int
     LEFT_BEHIND_FIELD_NUMBER: _builtins.int
     NETWORK_HINTS_FIELD_NUMBER: _builtins.int
+    VOLUME_WAITS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     desired: _builtins.int
     """the number of tasks that should be running now"""
     running: _builtins.int
@@ -2101,6 +2121,14 @@ class ServiceView(_message.Message):
     def network_hints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """those `hints` that report incomplete networking. Since 0.6.0"""
 
+    @_builtins.property
+    def volume_waits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """why slots wait because of their volumes, unless in `waiting`; at most 5. Since 0.7.0"""
+
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """only from ScaleService. Since 0.7.0"""
+
     def __init__(
         self,
         *,
@@ -2113,10 +2141,12 @@ class ServiceView(_message.Message):
         waiting: _abc.Iterable[Global___SlotOnNode] | None = ...,
         left_behind: _abc.Iterable[Global___SlotOnNode] | None = ...,
         network_hints: _abc.Iterable[_builtins.str] | None = ...,
+        volume_waits: _abc.Iterable[_builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "volume_waits", b"volume_waits", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2189,6 +2219,7 @@ class UpdateServiceRequest(_message.Message):
     RESOLVE_IMAGE_FIELD_NUMBER: _builtins.int
     EXACT_FIELD_NUMBER: _builtins.int
     UPCOMING_ADDRESSES_FIELD_NUMBER: _builtins.int
+    STACK_FILE_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
@@ -2210,6 +2241,10 @@ class UpdateServiceRequest(_message.Message):
     def upcoming_addresses(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FixedAddress]:
         """as in CreateServiceRequest"""
 
+    @_builtins.property
+    def stack_file(self) -> _types_pb2.StackFile:
+        """as in CreateServiceRequest; unset = keep"""
+
     def __init__(
         self,
         *,
@@ -2222,10 +2257,11 @@ class UpdateServiceRequest(_message.Message):
         resolve_image: _builtins.bool = ...,
         exact: _builtins.bool = ...,
         upcoming_addresses: _abc.Iterable[_types_pb2.FixedAddress] | None = ...,
+        stack_file: _types_pb2.StackFile | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec", "stack_file", b"stack_file"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "exact", b"exact", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "resolve_image", b"resolve_image", "spec", b"spec", "upcoming_addresses", b"upcoming_addresses", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "exact", b"exact", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "resolve_image", b"resolve_image", "spec", b"spec", "stack_file", b"stack_file", "upcoming_addresses", b"upcoming_addresses", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2651,6 +2687,48 @@ class VolumeRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeRequest: _TypeAlias = VolumeRequest  # noqa: Y015
+
+@_typing.final
+class ChooseVolumeRequest(_message.Message):
+    """`ref` is the volume's name, and `slot` is like db.1"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REF_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    ref: _builtins.str
+    node: _builtins.str
+    slot: _builtins.str
+    def __init__(
+        self,
+        *,
+        ref: _builtins.str = ...,
+        node: _builtins.str = ...,
+        slot: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "ref", b"ref", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChooseVolumeRequest: _TypeAlias = ChooseVolumeRequest  # noqa: Y015
+
+@_typing.final
+class ChooseVolumeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChooseVolumeResponse: _TypeAlias = ChooseVolumeResponse  # noqa: Y015
 
 @_typing.final
 class ListImagesRequest(_message.Message):

@@ -334,6 +334,11 @@ class ControlStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.VolumeRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.RemoveResponse.FromString,
                 _registered_method=True)
+        self.ChooseVolume = channel.unary_unary(
+                '/swarmnet.api.v1.Control/ChooseVolume',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ChooseVolumeRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ChooseVolumeResponse.FromString,
+                _registered_method=True)
         self.ListImages = channel.unary_unary(
                 '/swarmnet.api.v1.Control/ListImages',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ListImagesRequest.SerializeToString,
@@ -906,6 +911,14 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ChooseVolume(self, request, context):
+        """Lets a slot that waits between several copies of a volume start on one. No copy is changed. Fails with
+        FAILED_PRECONDITION unless the slot waits for such a choice, or has that copy already. Since 0.7.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListImages(self, request, context):
         """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning.
         """
@@ -1356,6 +1369,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveVolume,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.VolumeRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.RemoveResponse.SerializeToString,
+            ),
+            'ChooseVolume': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChooseVolume,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ChooseVolumeRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ChooseVolumeResponse.SerializeToString,
             ),
             'ListImages': grpc.unary_unary_rpc_method_handler(
                     servicer.ListImages,
@@ -2982,6 +3000,33 @@ class Control:
             '/swarmnet.api.v1.Control/RemoveVolume',
             swarmnet_dot_api_dot_v1_dot_control__pb2.VolumeRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_control__pb2.RemoveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChooseVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/ChooseVolume',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ChooseVolumeRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ChooseVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,

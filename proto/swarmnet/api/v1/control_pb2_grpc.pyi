@@ -256,6 +256,10 @@ class ControlStub:
     """Returns one volume. Fails with INVALID_ARGUMENT if several nodes have that name and `node` is not set."""
     RemoveVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.VolumeRequest, _control_pb2.RemoveResponse]
     """Removes a volume and its contents. Fails with FAILED_PRECONDITION (reason IN_USE) while a task uses it."""
+    ChooseVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ChooseVolumeRequest, _control_pb2.ChooseVolumeResponse]
+    """Lets a slot that waits between several copies of a volume start on one. No copy is changed. Fails with
+    FAILED_PRECONDITION unless the slot waits for such a choice, or has that copy already. Since 0.7.0.
+    """
     ListImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]
     """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
     RemoveImage: _grpc.UnaryUnaryMultiCallable[_control_pb2.ImageRequest, _control_pb2.RemoveResponse]
@@ -570,6 +574,10 @@ class ControlAsyncStub(ControlStub):
     """Returns one volume. Fails with INVALID_ARGUMENT if several nodes have that name and `node` is not set."""
     RemoveVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.VolumeRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
     """Removes a volume and its contents. Fails with FAILED_PRECONDITION (reason IN_USE) while a task uses it."""
+    ChooseVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ChooseVolumeRequest, _control_pb2.ChooseVolumeResponse]  # type: ignore[assignment]
+    """Lets a slot that waits between several copies of a volume start on one. No copy is changed. Fails with
+    FAILED_PRECONDITION unless the slot waits for such a choice, or has that copy already. Since 0.7.0.
+    """
     ListImages: _aio.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]  # type: ignore[assignment]
     """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
     RemoveImage: _aio.UnaryUnaryMultiCallable[_control_pb2.ImageRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
@@ -1217,6 +1225,16 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveResponse, _abc.Awaitable[_control_pb2.RemoveResponse]]:
         """Removes a volume and its contents. Fails with FAILED_PRECONDITION (reason IN_USE) while a task uses it."""
+
+    @_abc_1.abstractmethod
+    def ChooseVolume(
+        self,
+        request: _control_pb2.ChooseVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ChooseVolumeResponse, _abc.Awaitable[_control_pb2.ChooseVolumeResponse]]:
+        """Lets a slot that waits between several copies of a volume start on one. No copy is changed. Fails with
+        FAILED_PRECONDITION unless the slot waits for such a choice, or has that copy already. Since 0.7.0.
+        """
 
     @_abc_1.abstractmethod
     def ListImages(

@@ -371,6 +371,7 @@ class Hello(_message.Message):
     DATA_PATH_TRANSLATED_FIELD_NUMBER: _builtins.int
     HOST_ADDRESSES_FIELD_NUMBER: _builtins.int
     FOLLOWS_PUBLIC_ADDRESS_FIELD_NUMBER: _builtins.int
+    VOLUMES_IN_USE_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     gossip_address: _builtins.str
     """host:port"""
@@ -408,6 +409,10 @@ class Hello(_message.Message):
     def host_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """all IP addresses of its host, or none if they are too many; since 0.5.0"""
 
+    @_builtins.property
+    def volumes_in_use(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the reported volumes on which one of their users runs; since 0.7.0"""
+
     def __init__(
         self,
         *,
@@ -427,10 +432,11 @@ class Hello(_message.Message):
         data_path_translated: _builtins.bool = ...,
         host_addresses: _abc.Iterable[_builtins.str] | None = ...,
         follows_public_address: _builtins.bool = ...,
+        volumes_in_use: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "deltas", b"deltas", "follows_public_address", b"follows_public_address", "gossip_address", b"gossip_address", "host_addresses", b"host_addresses", "hostname", b"hostname", "key_offer", b"key_offer", "ledger", b"ledger", "life", b"life", "pair_key", b"pair_key", "proof", b"proof", "signing_key", b"signing_key", "spoken", b"spoken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "deltas", b"deltas", "follows_public_address", b"follows_public_address", "gossip_address", b"gossip_address", "host_addresses", b"host_addresses", "hostname", b"hostname", "key_offer", b"key_offer", "ledger", b"ledger", "life", b"life", "pair_key", b"pair_key", "proof", b"proof", "signing_key", b"signing_key", "spoken", b"spoken", "volumes_in_use", b"volumes_in_use"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

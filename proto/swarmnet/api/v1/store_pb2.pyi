@@ -452,17 +452,51 @@ class SlotHomes(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RebootsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HOMES_FIELD_NUMBER: _builtins.int
+    LEFT_FIELD_NUMBER: _builtins.int
+    HAS_LEFT_FIELD_NUMBER: _builtins.int
+    REBOOTS_FIELD_NUMBER: _builtins.int
+    has_left: _builtins.bool
+    """`left` is complete; false from 0.6.0"""
     @_builtins.property
     def homes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotHome]: ...
+    @_builtins.property
+    def left(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LeftVolume]: ...
+    @_builtins.property
+    def reboots(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """by node id: Unix time of the last step of an announced shutdown"""
+
     def __init__(
         self,
         *,
         homes: _abc.Iterable[Global___SlotHome] | None = ...,
+        left: _abc.Iterable[_types_pb2.LeftVolume] | None = ...,
+        has_left: _builtins.bool = ...,
+        reboots: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["homes", b"homes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_left", b"has_left", "homes", b"homes", "left", b"left", "reboots", b"reboots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -477,11 +511,14 @@ class SlotHome(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
+    RECOVERED_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     slot: _builtins.int
     node_id: _builtins.str
     task_id: _builtins.str
     """the last task that used the volumes"""
+    recovered: _builtins.bool
+    """the swarm was recovered since, so the slot may have moved"""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -492,10 +529,11 @@ class SlotHome(_message.Message):
         node_id: _builtins.str = ...,
         volumes: _abc.Iterable[_builtins.str] | None = ...,
         task_id: _builtins.str = ...,
+        recovered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "service_id", b"service_id", "slot", b"slot", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "recovered", b"recovered", "service_id", b"service_id", "slot", b"slot", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -473,6 +473,8 @@ class _TaskReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskReason
     """PREPARING: its node downloads the image"""
     TASK_REASON_STARTING: _TaskReason.ValueType  # 4
     """PREPARING: its process runs, but has not passed its health check"""
+    TASK_REASON_VOLUME: _TaskReason.ValueType  # 5
+    """PENDING: it waits because of a local volume. Since 0.7.0"""
 
 class TaskReason(_TaskReason, metaclass=_TaskReasonEnumTypeWrapper):
     """The ordinary steps that a task's message can report."""
@@ -486,6 +488,8 @@ TASK_REASON_PULLING: TaskReason.ValueType  # 3
 """PREPARING: its node downloads the image"""
 TASK_REASON_STARTING: TaskReason.ValueType  # 4
 """PREPARING: its process runs, but has not passed its health check"""
+TASK_REASON_VOLUME: TaskReason.ValueType  # 5
+"""PENDING: it waits because of a local volume. Since 0.7.0"""
 Global___TaskReason: _TypeAlias = TaskReason  # noqa: Y015
 
 class _StandIn:
@@ -1159,6 +1163,7 @@ class NodeCapabilities(_message.Message):
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     DEPARTURE_FIELD_NUMBER: _builtins.int
     ABILITIES_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
     esp: _builtins.bool
     """the kernel supports AES-GCM ESP, tested by adding an SA"""
     esp_reason: _builtins.str
@@ -1224,6 +1229,10 @@ class NodeCapabilities(_message.Message):
     def abilities(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostAbility]:
         """What the host can do. `esp`, `esp_reason` and `features` repeat parts of it for older readers. Since 0.6.0"""
 
+    @_builtins.property
+    def volumes(self) -> Global___VolumeReport:
+        """a promoted node keeps its last report. Since 0.7.0"""
+
     def __init__(
         self,
         *,
@@ -1251,14 +1260,158 @@ class NodeCapabilities(_message.Message):
         cluster_version: _builtins.int = ...,
         departure: Global___Departure.ValueType = ...,
         abilities: _abc.Iterable[Global___HostAbility] | None = ...,
+        volumes: Global___VolumeReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abilities", b"abilities", "architecture", b"architecture", "cluster_version", b"cluster_version", "conditions", b"conditions", "departure", b"departure", "disk_low", b"disk_low", "docker_driver", b"docker_driver", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "network_only", b"network_only", "os", b"os", "routes", b"routes", "underlay_mtu", b"underlay_mtu", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abilities", b"abilities", "architecture", b"architecture", "cluster_version", b"cluster_version", "conditions", b"conditions", "departure", b"departure", "disk_low", b"disk_low", "docker_driver", b"docker_driver", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "network_only", b"network_only", "os", b"os", "routes", b"routes", "underlay_mtu", b"underlay_mtu", "unreachable", b"unreachable", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeCapabilities: _TypeAlias = NodeCapabilities  # noqa: Y015
+
+@_typing.final
+class VolumeReport(_message.Message):
+    """A worker's named local volumes, as far as they fit into 24 KiB."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPIES_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    omitted: _builtins.int
+    """the number of those that did not fit"""
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]: ...
+    def __init__(
+        self,
+        *,
+        copies: _abc.Iterable[Global___VolumeCopy] | None = ...,
+        omitted: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "omitted", b"omitted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeReport: _TypeAlias = VolumeReport  # noqa: Y015
+
+@_typing.final
+class VolumeCopy(_message.Message):
+    """A named volume on one node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DOCKER_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
+    BOUND_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    docker: _builtins.bool
+    """it belongs to the node's Docker engine, not to process tasks"""
+    bound: _builtins.bool
+    """it is another directory of the host (o=bind)"""
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeUser]:
+        """the slots that last wrote to it, without jobs; at most 16"""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        docker: _builtins.bool = ...,
+        users: _abc.Iterable[Global___VolumeUser] | None = ...,
+        bound: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bound", b"bound", "docker", b"docker", "name", b"name", "users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeCopy: _TypeAlias = VolumeCopy  # noqa: Y015
+
+@_typing.final
+class VolumeUser(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    STATEFUL_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    """the service's name"""
+    slot: _builtins.int
+    """0 for a global service"""
+    stateful: _builtins.bool
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        stateful: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service", "slot", b"slot", "stateful", b"stateful"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeUser: _TypeAlias = VolumeUser  # noqa: Y015
+
+@_typing.final
+class LeftVolume(_message.Message):
+    """A copy of a volume from which a slot has moved to another node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SERVICE_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    name: _builtins.str
+    service: _builtins.str
+    """the name of the slot's service, which may have been removed"""
+    slot: _builtins.int
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        service: _builtins.str = ...,
+        slot: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "node_id", b"node_id", "service", b"service", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeftVolume: _TypeAlias = LeftVolume  # noqa: Y015
+
+@_typing.final
+class StackFile(_message.Message):
+    """What the file from which a service was deployed says about its stack."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OMITTED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def omitted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """IDs of the stack's services that it does not list; at most 1,000"""
+
+    def __init__(
+        self,
+        *,
+        omitted: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["omitted", b"omitted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackFile: _TypeAlias = StackFile  # noqa: Y015
 
 @_typing.final
 class HostAbility(_message.Message):
@@ -1362,6 +1515,8 @@ class Node(_message.Message):
     REFUSED_FIELD_NUMBER: _builtins.int
     MESSAGE_CRC_FIELD_NUMBER: _builtins.int
     LAST_NETWORKS_FIELD_NUMBER: _builtins.int
+    VOLUMES_AWAITED_FIELD_NUMBER: _builtins.int
+    RECOVERED_IN_USE_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     hostname: _builtins.str
     index: _builtins.int
@@ -1430,6 +1585,8 @@ class Node(_message.Message):
     """CRC-32 of the message that `absence` and `refused` were written with. They are void if it does not match:
     an older manager rewrites the message and keeps fields that it does not know. Since 0.6.0.
     """
+    volumes_awaited: _builtins.bool
+    """worker: it has not connected since the swarm was recovered. Since 0.7.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -1449,6 +1606,10 @@ class Node(_message.Message):
     @_builtins.property
     def last_networks(self) -> Global___LastNetworks:
         """worker that is down; unset: it may have any network. Since 0.6.0"""
+
+    @_builtins.property
+    def recovered_in_use(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """worker: Hello.volumes_in_use when it first connected after that"""
 
     def __init__(
         self,
@@ -1492,10 +1653,12 @@ class Node(_message.Message):
         refused: _builtins.bool = ...,
         message_crc: _builtins.int = ...,
         last_networks: Global___LastNetworks | None = ...,
+        volumes_awaited: _builtins.bool = ...,
+        recovered_in_use: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "last_networks", b"last_networks", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "last_networks", b"last_networks", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "last_networks", b"last_networks", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "recovered_in_use", b"recovered_in_use", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed", "volumes_awaited", b"volumes_awaited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3081,6 +3244,7 @@ class Service(_message.Message):
     RUN_AT_FIELD_NUMBER: _builtins.int
     SENT_SPEC_FIELD_NUMBER: _builtins.int
     UPCOMING_ADDRESSES_FIELD_NUMBER: _builtins.int
+    STACK_FILE_FIELD_NUMBER: _builtins.int
     spec_version: _builtins.int
     """incremented with each new task spec, including rollbacks"""
     @_builtins.property
@@ -3112,6 +3276,10 @@ class Service(_message.Message):
     def upcoming_addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___FixedAddress]:
         """from the last request that had a free one. Since 0.6.0"""
 
+    @_builtins.property
+    def stack_file(self) -> Global___StackFile:
+        """from the last request that had one. Since 0.7.0"""
+
     def __init__(
         self,
         *,
@@ -3124,10 +3292,11 @@ class Service(_message.Message):
         run_at: _timestamp_pb2.Timestamp | None = ...,
         sent_spec: Global___ServiceSpec | None = ...,
         upcoming_addresses: _abc.Iterable[Global___FixedAddress] | None = ...,
+        stack_file: Global___StackFile | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "stack_file", b"stack_file", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "spec_version", b"spec_version", "upcoming_addresses", b"upcoming_addresses", "update_status", b"update_status", "virtual_addresses", b"virtual_addresses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "spec_version", b"spec_version", "stack_file", b"stack_file", "upcoming_addresses", b"upcoming_addresses", "update_status", b"update_status", "virtual_addresses", b"virtual_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3378,6 +3547,8 @@ class Task(_message.Message):
     RESTORED_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     MESSAGE_CRC_FIELD_NUMBER: _builtins.int
+    CHOSEN_NODE_ID_FIELD_NUMBER: _builtins.int
+    VOLUME_WARNING_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -3416,6 +3587,10 @@ class Task(_message.Message):
     """what `message` reports. Since 0.6.0"""
     message_crc: _builtins.int
     """with `reason`: as in Node. Since 0.6.0"""
+    chosen_node_id: _builtins.str
+    """the node whose copy of its volume an operator chose. Since 0.7.0"""
+    volume_warning: _builtins.str
+    """it got an empty volume, or became a second writer. Since 0.7.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -3480,10 +3655,12 @@ class Task(_message.Message):
         restored: _builtins.bool = ...,
         reason: Global___TaskReason.ValueType = ...,
         message_crc: _builtins.int = ...,
+        chosen_node_id: _builtins.str = ...,
+        volume_warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

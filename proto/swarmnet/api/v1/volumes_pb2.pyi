@@ -95,6 +95,8 @@ class Volume(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     DRIVER_FIELD_NUMBER: _builtins.int
+    LAST_USED_BY_FIELD_NUMBER: _builtins.int
+    LEFT_BEHIND_BY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_id: _builtins.str
     hostname: _builtins.str
@@ -105,6 +107,8 @@ class Volume(_message.Message):
     """the path of its files on the node"""
     driver: _builtins.str
     """empty = local; any other driver belongs to a Docker engine"""
+    left_behind_by: _builtins.str
+    """the slot that moved on to another copy, if this one is unused"""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """names of the tasks that mount it or are about to"""
@@ -112,6 +116,10 @@ class Volume(_message.Message):
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """the labels of the mount that created it"""
+
+    @_builtins.property
+    def last_used_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the slots that last wrote to it, such as db.1. Since 0.7.0"""
 
     def __init__(
         self,
@@ -124,10 +132,12 @@ class Volume(_message.Message):
         tasks: _abc.Iterable[_builtins.str] | None = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         driver: _builtins.str = ...,
+        last_used_by: _abc.Iterable[_builtins.str] | None = ...,
+        left_behind_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "executor", b"executor", "hostname", b"hostname", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_id", b"node_id", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "executor", b"executor", "hostname", b"hostname", "labels", b"labels", "last_used_by", b"last_used_by", "left_behind_by", b"left_behind_by", "mountpoint", b"mountpoint", "name", b"name", "node_id", b"node_id", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

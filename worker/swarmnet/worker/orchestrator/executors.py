@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
@@ -67,6 +67,7 @@ class Runner(Protocol):
     async def send_signal(self, task_id: str, number: int) -> bool: ...
     async def init_pid(self, task_id: str) -> int: ...
     async def volumes(self) -> list[Volume]: ...
+    async def volume_names(self) -> list[str] | None: ...
     async def remove_volume(self, name: str) -> bool: ...
     async def forget_all(self) -> None: ...
     async def close(self) -> None: ...
@@ -281,6 +282,15 @@ class Executors:
         if (name := question.remove) and not any([await each.remove_volume(name) for each in self._all]):
             raise NotFound(f"no such volume: {name}")
         return NodeVolumes(volumes=[volume for each in self._all for volume in await each.volumes()])
+
+    async def volume_names(self, *, docker: bool) -> list[str] | None:
+        """Return the names of the engine's or the processes' local volumes, or None if unreadable."""
+        runner = self._containers if docker else self._processes
+        return [] if runner is None else await runner.volume_names()
+
+    def container_ids(self) -> Collection[str]:
+        """Return the ids of the tasks that are containers."""
+        return () if self._containers is None else self._containers.statuses().keys()
 
     def stop(self, task_id: str) -> None:
         self._runner(task_id).stop(task_id)

@@ -25,7 +25,7 @@ from swarmnet.cli.commands.service.options import (
 from swarmnet.cli.commands.service.show import find_service, inspect, ls, ps
 from swarmnet.cli.connection.conflicts import retry_on_conflict
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.printing import act_on_each, collect_results, echo, exit_on_errors
+from swarmnet.cli.output.printing import act_on_each, collect_results, echo, echo_warnings, exit_on_errors
 from swarmnet.cli.output.progress import follow
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import env_file_option, parse_count, read_environment
@@ -302,6 +302,7 @@ def scale(session: Session, targets: tuple[str, ...], detach: bool) -> None:
     def change(target: tuple[str, int]) -> str:
         request = control_pb2.ScaleServiceRequest(ref=target[0], replicas=target[1])
         view = session.manager.ScaleService(request)
+        echo_warnings(view.warnings)
         echo(f"{target[0]} scaled to {target[1]}")
         return view.service.meta.id
 

@@ -255,15 +255,23 @@ class Deployment:
     def _services(
         self, known: Mapping[str, types.Service], requests: Sequence[ServiceRequest]
     ) -> Iterator[_Step]:
-        """Yield the updates first, because they may free a port for a new service."""
+        """Yield the updates first, because they may free a port for a new service.
+
+        A new stateful service precedes the other new ones, so that the readers of its volumes follow it.
+        """
         upcoming = [fixed for each in requests for fixed in each.spec.addresses]
-        for request in sorted(requests, key=lambda each: each.spec.name not in known):
+        kept = () if self._options.prune else known.keys() - {each.spec.name for each in requests}
+        file = types.StackFile(
+            omitted=sorted(known[name].meta.id for name in kept if known[name].spec.mounts)
+        )
+        for request in sorted(requests, key=lambda e: 0 if e.spec.name in known else 2 - e.spec.stateful):
             spec = request.spec
             fields: dict[str, Any] = {
                 "spec": spec,
                 "as_given": request.as_given,
                 "registry_auth": self._options.auth(spec),
                 "upcoming_addresses": upcoming,
+                "stack_file": file if spec.stateful else None,
             }
             upcoming = []  # the first call precedes all the stack's automatic addresses
             if (current := known.get(spec.name)) is None:

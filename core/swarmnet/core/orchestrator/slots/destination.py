@@ -2,21 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.limits import REBOOT_WAIT_S
 from swarmnet.core.orchestrator.fixed_addresses import uses_address
+from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.orchestrator.slots import machine
-from swarmnet.core.orchestrator.slots.homes import Home, Homes
-from swarmnet.core.orchestrator.slots.nodes import Nodes, Presence, is_lost, is_shutting_down, may_keep
+from swarmnet.core.orchestrator.slots.nodes import (
+    Nodes,
+    Presence,
+    has_left,
+    is_lost,
+    is_shutting_down,
+    may_keep,
+)
+from swarmnet.core.orchestrator.slots.volumes import warnings
+from swarmnet.core.orchestrator.slots.volumes.copies import Copies
+from swarmnet.core.orchestrator.slots.volumes.homes import Home, Homes, SlotName
+from swarmnet.core.orchestrator.slots.volumes.names import volumes_on
+from swarmnet.core.orchestrator.slots.volumes.search import (
+    Blocked,
+    Found,
+    Fresh,
+    Search,
+    is_single,
+    list_nodes,
+    seeks_copies,
+)
 from swarmnet.core.orchestrator.tasks import is_placed, is_wanted
-from swarmnet.core.orchestrator.templates import expand, task_context
 from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import seconds
+
+_Fits: TypeAlias = Callable[[types.Task, str], bool]
 
 
 class Destination(NamedTuple):
@@ -24,20 +45,25 @@ class Destination(NamedTuple):
 
     node_id: str = ""
     advice: str = ""
+    avoid: frozenset[str] = frozenset()
+    """The ids of the nodes that must not take it."""
+    until: float | None = None
+    """The time at which it stops waiting for its node."""
 
 
 ANYWHERE: Final = Destination()
 
 
 class Destinations:
-    """The destinations of pending tasks, as one transaction sees them."""
+    """The destinations of pending tasks, as one transaction sees them at the time `now`."""
 
-    def __init__(self, transaction: Transaction) -> None:
-        self._transaction = transaction
+    def __init__(self, transaction: Transaction, now: float, leading_since: float = 0.0) -> None:
+        self._transaction, self._now, self._leading_since = transaction, now, leading_since
         self._nodes = Nodes(transaction)
         self._placement = transaction.get_index(Placement)
+        self.copies = Copies(transaction)
 
-    def of(self, task: types.Task, would_fit: Callable[[types.Task, str], bool]) -> Destination | None:
+    def of(self, task: types.Task, would_fit: _Fits) -> Destination | Blocked | None:
         """Return where a pending task may start, or None if it must wait for other tasks of its slot.
 
         `would_fit` reports whether the task fits on a node once its slot's tasks have left it.
@@ -58,15 +84,74 @@ class Destinations:
                 return None  # the node has just returned
             if task.stand_in == types.STAND_IN_EXTRA:
                 return Destination(machine.extra_node(silent, self._nodes))
-        if spec.stateful:
-            return self._of_stateful(task)
-        node = self._home_node(task)
-        if node is None or is_lost(node) or not may_keep(node, task.spec):
+        if spec.stateful and any(map(is_on_node, self._placement.in_slot(task))):
+            return None
+        if spec.stateful and (node := self._node_of_orphan(task)) is not None:
+            return Destination(node.meta.id, machine.waiting_advice(node))
+        return self.by_volumes(task, would_fit)
+
+    def by_volumes(self, task: types.Task, would_fit: _Fits) -> Destination | Blocked:
+        """Return where a task's local volumes let it start, whatever its slot's other tasks do."""
+        if not local_volumes(task.spec) or not (task.slot or self._spec(task).stateful):
             return ANYWHERE
-        is_present = self._nodes.presence(node.meta.id) is Presence.HEARD and not is_shutting_down(node)
-        if is_present and not would_fit(task, node.meta.id):
-            return ANYWHERE
-        return Destination(node.meta.id, f"the slot waits for node {node.hostname}, which has its volumes")
+        match self._search(task).run():
+            case Blocked() as blocked:
+                return blocked
+            case Fresh(avoid, advice):
+                return Destination(advice=advice, avoid=avoid)
+            case Found(nodes, is_required):
+                return self._require(task, nodes) if is_required else self._prefer(task, nodes, would_fit)
+
+    def _search(self, task: types.Task) -> Search:
+        service = self._transaction.peek(types.Service, task.service_id) or types.Service(spec=task.spec)
+        return Search(self._transaction, self.copies, task, service)
+
+    def _require(self, task: types.Task, nodes: Sequence[types.Node]) -> Destination:
+        if self._spec(task).stateful and not nodes[1:]:
+            return Destination(nodes[0].meta.id, machine.waiting_advice(nodes[0]) if task.slot else "")
+        advice = (
+            f"it needs a stateful service's volume, so it waits for node {list_nodes(nodes)}. To use an "
+            "empty volume instead, constrain it to another node"
+        )
+        return self._among(nodes)._replace(advice=advice)
+
+    def _prefer(self, task: types.Task, nodes: Sequence[types.Node], would_fit: _Fits) -> Destination:
+        """Return those of the nodes that can take the task now or are expected to, or else any node."""
+        nodes = [each for each in nodes if may_keep(each, task.spec)]
+        present = {e.meta.id: e for e in nodes if self._nodes.is_untroubled(e.meta.id)}
+        fitting = [each for id_, each in present.items() if would_fit(task, id_)]
+        if (active := [each for each in fitting if each.availability == types.AVAILABILITY_ACTIVE])[1:]:
+            return self._among(active)
+        for node in active or fitting or nodes:
+            advice = f"the slot waits for node {node.hostname}, which has its volumes"
+            if fitting or not (is_lost(node) or node.meta.id in present):
+                return Destination(node.meta.id, advice)
+            if (until := self._reboot_deadline(task, node)) > self._now:
+                advice += (
+                    f", for up to {REBOOT_WAIT_S / 60:g} minutes of its reboot. To start without them now, "
+                    f"run `swarmnet node update --availability drain {node.meta.id}`"
+                )
+                return Destination(node.meta.id, advice, until=until)
+        return ANYWHERE
+
+    def _among(self, nodes: Sequence[types.Node]) -> Destination:
+        if not nodes[1:]:
+            return Destination(nodes[0].meta.id)
+        return Destination(avoid=frozenset(self._transaction.ids(types.Node)) - {e.meta.id for e in nodes})
+
+    def _reboot_deadline(self, task: types.Task, node: types.Node) -> float:
+        """Return until when a task waits for a node that is off, or whose Docker engine is still booting."""
+        since = self._transaction.get_index(Homes).rebooted_at(node.meta.id)
+        if since is None or since > self._now + REBOOT_WAIT_S or not is_single(self._spec(task)):
+            return 0.0
+        if is_lost(node):
+            is_rebooting = is_shutting_down(node) and self._nodes.presence(node.meta.id) is Presence.DOWN
+        else:
+            in_engine = any(each.docker for copy in self.copies.on(task, node) for each in copy.records)
+            is_rebooting = in_engine and "docker" not in node.capabilities.executors
+        if seconds(task.meta.created_at) < since + REBOOT_WAIT_S < self._leading_since:
+            since = self._leading_since  # the managers were off too, and have booted first
+        return since + REBOOT_WAIT_S if is_rebooting else 0.0
 
     def _is_address_in_use(self, task: types.Task) -> bool:
         """Report whether another task of the service may still use one of this task's fixed addresses."""
@@ -78,14 +163,16 @@ class Destinations:
             for fixed in task.spec.addresses
         )
 
-    def _of_stateful(self, task: types.Task) -> Destination | None:
-        tasks = self._placement.in_slot(task)
-        if any(map(is_on_node, tasks)):
-            return None
-        # The orphan's own worker is the only one that can tell when the orphan has stopped.
-        orphan = machine.unconfirmed_orphan(tasks, self._nodes)
-        node = self._home_node(task) if orphan is None else self._nodes.get(orphan.node_id)
-        return ANYWHERE if node is None else Destination(node.meta.id, machine.waiting_advice(node))
+    def _node_of_orphan(self, task: types.Task) -> types.Node | None:
+        """Return the node of a slot's orphan. Only its worker can tell when the orphan has stopped."""
+        orphan = machine.unconfirmed_orphan(self._placement.in_slot(task), self._nodes)
+        node = None if orphan is None else self._nodes.get(orphan.node_id)
+        is_rejoined = node and has_left(node) and self._search(task).home_node() not in (None, node)
+        return None if is_rejoined else node
+
+    def depends_on_copies(self, task: types.Task) -> bool:
+        """Report whether any node or service can give a pending task another destination."""
+        return bool(local_volumes(task.spec)) and seeks_copies(self._spec(task))
 
     def deciding_nodes(self, task: types.Task) -> set[str]:
         """Return the ids of the nodes whose change can give a pending task another destination."""
@@ -105,39 +192,45 @@ class Destinations:
             if is_awaited or (is_wanted(last) and may_restart(last, tasks, self._spec(last).restart)):
                 yield last
 
-    def record_move(self, assigned: types.Task, node: types.Node) -> types.Event | None:
-        """Set `left_behind` on a task that was just given a node. Return an event if its slot has moved."""
-        if assigned.stand_in == types.STAND_IN_EXTRA or (home := self._home(assigned)) is None:
-            return None
+    def record(self, assigned: types.Task, node: types.Node) -> list[types.Event]:
+        """Note on a task that was just given a node what that means for its data. Return the events."""
+        if not local_volumes(assigned.spec) or assigned.stand_in == types.STAND_IN_EXTRA:
+            return []
+        events = [*self._record_move(assigned, node), *self._record_warnings(assigned, node)]
+        self.copies.add_placed(assigned, node)
+        return events
+
+    def _record_move(self, assigned: types.Task, node: types.Node) -> Iterator[types.Event]:
+        if (home := self._home(assigned)) is None:
+            return
         if home.node_id == node.meta.id:
             last = self._transaction.peek(types.Task, home.task_id)
-            if (
-                last is not None
-                and last.spec_version == assigned.spec_version
-                and last.HasField("left_behind")
-            ):
+            if last and last.spec_version == assigned.spec_version and last.HasField("left_behind"):
                 assigned.left_behind.CopyFrom(last.left_behind)
-            return None
-        former = self._nodes.get(home.node_id) or types.Node(hostname=home.node_id)
-        names = list(home.volumes)
-        there = types.Task(
-            service_id=assigned.service_id, slot=assigned.slot, node_id=home.node_id, spec=assigned.spec
-        )
-        with suppress(SwarmnetError):  # the template itself also tells which volume is meant
-            names = [expand(name, task_context(there, former)) for name in names]
-        assigned.left_behind.CopyFrom(types.LocalVolumes(node_id=home.node_id, names=names))
-        return types.Event(
-            type=types.EVENT_TYPE_SERVICE,
-            action="data-left-behind",
-            subjects=[types.EventSubject(id=assigned.service_id, name=assigned.spec.name)],
-            nodes=[home.node_id],
-            attributes={
-                "slot": str(assigned.slot),
-                "volumes": ",".join(names),
-                "node.old": former.hostname,
-                "node.new": node.hostname,
-            },
-        )
+            return
+        former, own = self._nodes.get(home.node_id), SlotName(assigned.spec.name, assigned.slot)
+        if (former is None or has_left(former)) and any(
+            own in e.users for e in self.copies.on(assigned, node)
+        ):
+            return  # its host has joined again
+        assigned.left_behind.CopyFrom(types.LocalVolumes(node_id=home.node_id, names=home.volumes))
+        event = _event("data-left-behind", assigned, home.node_id)
+        hosts = {"node.old": former.hostname if former else home.node_id, "node.new": node.hostname}
+        event.attributes.update(hosts, volumes=",".join(home.volumes))
+        yield event
+
+    def _record_warnings(self, assigned: types.Task, node: types.Node) -> Iterator[types.Event]:
+        home, spec = self._home(assigned), self._spec(assigned)
+        is_back = home and home.node_id == node.meta.id and home.volumes == tuple(volumes_on(assigned, node))
+        if is_back or not assigned.slot or not (spec.stateful or spec.replicas == 1):
+            return
+        found = list(warnings.second_writers(self.copies, assigned, [node]))
+        if spec.replicas == 1:
+            found += warnings.empty_volumes(self.copies, assigned, [node])
+        if found:
+            event = _event("volume-warning", assigned, node.meta.id)
+            event.reason = assigned.volume_warning = "; ".join(found)
+            yield event
 
     def _spec(self, task: types.Task) -> types.ServiceSpec:
         return (self._transaction.peek(types.Service, task.service_id) or task).spec
@@ -145,6 +238,12 @@ class Destinations:
     def _home(self, task: types.Task) -> Home | None:
         return self._transaction.get_index(Homes).of(task)
 
-    def _home_node(self, task: types.Task) -> types.Node | None:
-        home = self._home(task)
-        return None if home is None else self._nodes.get(home.node_id)
+
+def _event(action: str, task: types.Task, node_id: str) -> types.Event:
+    return types.Event(
+        type=types.EVENT_TYPE_SERVICE,
+        action=action,
+        subjects=[types.EventSubject(id=task.service_id, name=task.spec.name)],
+        nodes=[node_id],
+        attributes={"slot": str(task.slot)},
+    )

@@ -22,12 +22,20 @@ from enum import Enum, auto
 from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.identity.roles import is_being_promoted
 from swarmnet.core.orchestrator import restarts
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import has_writable_mounts, local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.slots.evictions import Room, is_evicted
-from swarmnet.core.orchestrator.slots.nodes import SILENT, Nodes, Presence, is_shutting_down, may_keep
+from swarmnet.core.orchestrator.slots.nodes import (
+    SILENT,
+    Nodes,
+    Presence,
+    has_left,
+    is_shutting_down,
+    may_keep,
+)
 from swarmnet.core.orchestrator.slots.updates import Slot, is_paused, policy_of, proven_spec, task_template
 from swarmnet.core.orchestrator.task_reasons import set_task_message
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_running, is_wanted
@@ -376,7 +384,11 @@ def unconfirmed_orphan(tasks: Sequence[types.Task], nodes: Nodes) -> types.Task 
 
 def waiting_advice(node: types.Node) -> str:
     """Return the advice for a stateful slot that waits for a node."""
-    if node.state != types.NODE_STATE_READY:
+    if node.role == types.ROLE_MANAGER or is_being_promoted(node):
+        remedy = "Demote it"
+    elif has_left(node):
+        remedy = "Join its host again"
+    elif node.state != types.NODE_STATE_READY:
         remedy = "Bring it back"
     elif node.availability == types.AVAILABILITY_DRAIN:
         remedy = "End its drain"

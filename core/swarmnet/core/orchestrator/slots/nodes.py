@@ -51,6 +51,17 @@ def is_lost(node: types.Node | None) -> bool:
     return presence_of(node) in (Presence.DOWN, Presence.GONE)
 
 
+def has_left(node: types.Node) -> bool:
+    """Report whether a node said that it leaves the swarm, which it does after stopping its writers."""
+    return node.state == types.NODE_STATE_DOWN and absence_of(node) == types.ABSENCE_LEFT
+
+
+def is_rejoined_as(old: types.Node, new: types.Node) -> bool:
+    """Report whether `new` may be the host of `old`, after it joined again."""
+    is_later = new.meta.created_at.ToNanoseconds() > old.meta.created_at.ToNanoseconds()
+    return new.hostname == old.hostname and new.role == types.ROLE_WORKER and is_later
+
+
 def is_drained(node: types.Node, spec: types.ServiceSpec | None = None) -> bool:
     """Report whether tasks must leave a node: it is drained, is network-only, or is becoming a manager.
 

@@ -1,41 +1,54 @@
-"""RPCs that list, inspect and remove named volumes by querying the nodes."""
+"""RPCs that list, inspect and remove named volumes by querying the nodes, and choose between copies."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.volumes_pb2 import Volume, VolumesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
-from swarmnet.core.store.state import State
+from swarmnet.core.orchestrator.constraints import allowed
+from swarmnet.core.orchestrator.slots.destination import Destinations
+from swarmnet.core.orchestrator.slots.volumes.copies import Copies
+from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
+from swarmnet.core.orchestrator.slots.volumes.names import volumes_on
+from swarmnet.core.orchestrator.slots.volumes.search import Blocked, list_nodes
+from swarmnet.core.orchestrator.tasks import is_placed, is_wanted
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.uses import uses_on
 from swarmnet.manager.control.paging import enforce_size_limit
+from swarmnet.manager.control.slot_data import left_on
 
 
 class VolumeHandlers(HandlerGroup):
     async def ListVolumes(
         self, request: control.ListVolumesRequest, context: object
     ) -> control.ListVolumesResponse:
-        response = control.ListVolumesResponse()
-        answers = await self._context.ask(target_node_ids(self._store.state, request.nodes), _question())
-        for node_id, answer in answers.items():
-            hostname, users = self._hostname(node_id), uses_on(self._store.state, node_id, _volumes_of)
-            if answer.error:
-                response.warnings.append(f"no response from node {hostname}: {answer.error}")
-            for volume in answer.volumes.volumes:
-                volume.node_id, volume.hostname = node_id, hostname
-                volume.tasks.extend(users.get(volume.name, ()))
-                response.volumes.append(volume)
-        response.volumes.sort(key=lambda each: (each.name, each.hostname, each.executor))
+        response = await self._ask_nodes(request.nodes, with_left=True)
         return enforce_size_limit(response, "Specify the nodes to query.")
 
+    async def _ask_nodes(self, refs: Sequence[str], *, with_left: bool) -> control.ListVolumesResponse:
+        """List the nodes' volumes. `with_left` adds those left behind on nodes that do not list them."""
+        response, state = control.ListVolumesResponse(), self._store.state
+        answers = await self._context.ask(target_node_ids(state, refs), _question())
+        copies = Copies(Transaction(state))
+        for node in (each for each in state.all(types.Node) if not refs or each.meta.id in answers):
+            answer = answers.get(node.meta.id, dispatcher.Answer())
+            if answer.error:
+                response.warnings.append(f"no response from node {node.hostname}: {answer.error}")
+            response.volumes.extend(
+                _describe(state, node, answer.volumes.volumes, copies, with_left=with_left)
+            )
+        response.volumes.sort(key=lambda each: (each.name, each.hostname, each.executor))
+        return response
+
     async def GetVolume(self, request: control.VolumeRequest, context: object) -> Volume:
-        nodes = [request.node] if request.node else []
-        listed = await self.ListVolumes(control.ListVolumesRequest(nodes=nodes), context)
+        listed = await self._ask_nodes([request.node] if request.node else [], with_left=False)
         volumes = [each for each in listed.volumes if each.name == request.ref]
         if not volumes:
             raise NotFound(
@@ -60,6 +73,69 @@ class VolumeHandlers(HandlerGroup):
         if answer.error:
             raise FailedPrecondition(f"cannot remove volume {volume.name}: {answer.error}")
         return control.RemoveResponse(id=volume.name)
+
+    async def ChooseVolume(
+        self, request: control.ChooseVolumeRequest, context: object
+    ) -> control.ChooseVolumeResponse:
+        def decide(transaction: Transaction) -> None:
+            node = lookup.node(transaction, request.node)
+            tasks = list(filter(is_wanted, lookup.named_tasks(self._store.state, request.slot)))
+            if not tasks:
+                raise NotFound(
+                    f"no such slot: {request.slot}", hint="Name one that should run, such as db.1."
+                )
+            task = transaction.edit(tasks[-1])
+            if task.chosen_node_id == node.meta.id and request.ref in volumes_on(task, node):
+                return
+            task.chosen_node_id = ""  # a choice can be changed until the task has started
+            _check_choice(Destinations(transaction, seconds(self._store.now())), task, node, request)
+            task.chosen_node_id = node.meta.id
+            transaction.put(task)
+            event = self._action_event("volume-choose", (task.service_id, task.spec.name))
+            event.attributes.update(volume=request.ref, slot=str(task.slot), node=node.hostname)
+            transaction.add_event(event)
+
+        await self._store.transact(decide)
+        return control.ChooseVolumeResponse()
+
+
+def _check_choice(
+    destinations: Destinations, task: types.Task, node: types.Node, request: control.ChooseVolumeRequest
+) -> None:
+    """Raise FailedPrecondition unless the task waits for a choice, and can use the chosen copy."""
+    found = None if is_placed(task) else destinations.of(task, lambda *_: True)
+    if not isinstance(found, Blocked) or not found.choices:
+        raise FailedPrecondition(
+            f"{request.slot} does not wait for a choice between copies",
+            hint=f"Run `swarmnet service ps --no-trunc {task.spec.name}` to see its state.",
+        )
+    if not any((each.name, each.node.meta.id) == (request.ref, node.meta.id) for each in found.choices):
+        raise FailedPrecondition(
+            f"{request.slot} cannot use a volume {request.ref} on node {node.hostname}",
+            hint=f"Its copies are on {list_nodes(e.node for e in found.choices)}; see `swarmnet volume ls`.",
+        )
+    if not allowed(task.spec.constraints, node):
+        raise FailedPrecondition(
+            f"the constraints of service {task.spec.name} exclude node {node.hostname}",
+            hint="Change them first, with `swarmnet service update --detach --constraint-rm`.",
+        )
+
+
+def _describe(
+    state: State, node: types.Node, listed: Sequence[Volume], copies: Copies, *, with_left: bool
+) -> Iterator[Volume]:
+    """Yield a node's volumes with their current and last users."""
+    tasks = uses_on(state, node.meta.id, _volumes_of)
+    left = {each.name: str(SlotName(each.service, each.slot)) for each in left_on(state, node, copies)}
+    records = {(e.name, "docker" if e.docker else "process"): e for e in node.capabilities.volumes.copies}
+    unlisted = records.keys() - {(each.name, each.executor) for each in listed} if with_left else ()
+    for volume in *listed, *(Volume(name=name, executor=kind) for name, kind in unlisted if name in left):
+        volume.node_id, volume.hostname = node.meta.id, node.hostname
+        volume.tasks.extend(tasks.get(volume.name, ()))
+        users = records.get((volume.name, volume.executor), types.VolumeCopy()).users
+        volume.last_used_by[:] = [str(SlotName(each.service, each.slot)) for each in users]
+        volume.left_behind_by = left.get(volume.name, "")
+        yield volume
 
 
 def _question(remove: str = "") -> dispatcher.Question:

@@ -1,4 +1,4 @@
-"""Warnings about a service that was accepted but cannot run as specified, or may leave its data behind."""
+"""Warnings about a service that was accepted but cannot run as specified."""
 
 from __future__ import annotations
 
@@ -7,15 +7,12 @@ from collections.abc import Iterator, Sequence
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import abilities
 from swarmnet.core.abilities import Ability
-from swarmnet.core.docker.option_labels import STATEFUL
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.access import Access
 from swarmnet.core.network.dns_servers import address_within
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.networks import ENCRYPTED, OPEN_EGRESS
-from swarmnet.core.orchestrator.constraints import parse_constraints
-from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.orchestrator.rule_warnings import service_warnings
@@ -78,29 +75,6 @@ def _dns_warnings(transaction: Transaction, spec: types.ServiceSpec, access: Acc
             )
         elif not access.forwards_dns:
             yield f"{subject} is not asked, because all its networks are internal. Use a server on them"
-
-
-def data_warnings(spec: types.ServiceSpec, before: types.ServiceSpec | None = None) -> Iterator[str]:
-    """Warn about a new single replica that can leave its data, or a service that stops being stateful."""
-    if spec.stateful:
-        return
-    remedy = f"--stateful, or the label {STATEFUL}=true in a stack file or with docker"
-    if before is None and _is_movable_single_replica(spec) and (volumes := local_volumes(spec)):
-        yield (
-            f"if its node is down or drained, service {spec.name} moves to another one without the data in "
-            f"volume {', '.join(volumes)}. To make it wait for its node, use {remedy}"
-        )
-    elif before is not None and before.stateful:
-        yield (
-            f"service {spec.name} is no longer stateful: its tasks can move without their local volumes. "
-            f"To undo that, use {remedy}"
-        )
-
-
-def _is_movable_single_replica(spec: types.ServiceSpec) -> bool:
-    constraints = parse_constraints(spec.constraints)
-    is_pinned = any(each.equal and each.key in ("node.id", "node.hostname") for each in constraints)
-    return spec.mode == types.SERVICE_MODE_REPLICATED and spec.replicas == 1 and not is_pinned
 
 
 def _engine_warnings(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:

@@ -368,6 +368,9 @@ class EngineContainers:
     async def volumes(self) -> list[Volume]:
         return await self._volumes.all()
 
+    async def volume_names(self) -> list[str] | None:
+        return await self._volumes.local_names() if self.available else None
+
     async def remove_volume(self, name: str) -> bool:
         return await self._volumes.remove(name)
 

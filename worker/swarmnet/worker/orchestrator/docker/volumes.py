@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final
@@ -12,9 +13,11 @@ from aiodocker.volumes import DockerVolume
 from aiohttp import ClientError
 
 from swarmnet.api.v1.volumes_pb2 import Volume
+from swarmnet.core.orchestrator.mounts import FILE_SYSTEMS
 from swarmnet.worker.orchestrator.docker.client import Engine, translate_errors, untyped
 
 _TIMEOUT_S: Final = 5.0
+_ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 
 
 class EngineVolumes:
@@ -44,9 +47,18 @@ class EngineVolumes:
             await untyped(DockerVolume)(self._engine, name).delete(force="false")
         return True
 
+    async def local_names(self) -> list[str] | None:
+        """Return the named volumes on the host's disks, whoever created them. None: the engine is silent."""
+        if (volumes := await self._ask({"driver": ["local"]})) is None:
+            return None
+        on_disk = (each for each in volumes if (each.get("Options") or {}).get("type") not in FILE_SYSTEMS)
+        return [each["Name"] for each in on_disk if not _ANONYMOUS.fullmatch(each["Name"])]
+
     async def _list(self) -> list[dict[str, Any]]:
-        filters = {"label": [self._owner]}
+        return await self._ask({"label": [self._owner]}) or []
+
+    async def _ask(self, filters: dict[str, list[str]]) -> list[dict[str, Any]] | None:
         with suppress(DockerError, ClientError, TimeoutError):
             async with asyncio.timeout(_TIMEOUT_S):
                 return (await untyped(self._engine.volumes).list(filters=filters))["Volumes"] or []
-        return []
+        return None

@@ -245,6 +245,9 @@ class Executor:
         """Return the named volumes."""
         return await self._threads.run(self._volumes.list)
 
+    async def volume_names(self) -> list[str] | None:
+        return await self._threads.run(self._volumes.names)
+
     async def remove_volume(self, name: str) -> bool:
         """Remove a named volume and report whether it existed. Raise InUse if a live task uses it."""
 

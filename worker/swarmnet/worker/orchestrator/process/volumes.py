@@ -32,6 +32,13 @@ class NamedVolumes:
         self.folder = folder
         self._lock = Lock()
 
+    def names(self) -> list[str] | None:
+        """Return the volumes' names, or None if the disk cannot be read."""
+        try:
+            return [each.name for each in self.folder.iterdir() if not each.name.startswith(".")]
+        except OSError as error:
+            return [] if isinstance(error, FileNotFoundError) else None
+
     def list(self) -> list[Volume]:
         if not self.folder.is_dir():
             return []

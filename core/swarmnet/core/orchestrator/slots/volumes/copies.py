@@ -1,0 +1,135 @@
+"""The copies of each volume, as the workers' records and the slots' homes together describe them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.mounts import local_volumes
+from swarmnet.core.orchestrator.slots.nodes import has_left, is_rejoined_as
+from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
+from swarmnet.core.orchestrator.slots.volumes.names import depends_on_node, name_on, slot_task, volumes_on
+from swarmnet.core.store.state import Transaction
+
+
+class Writer(NamedTuple):
+    """A slot that writes to a copy, or will when it next starts. Jobs do not count."""
+
+    service: types.Service
+    is_active: bool = True
+    """False while the slot is scaled away."""
+    is_certain: bool = True
+
+
+@dataclass(slots=True)
+class Copy:
+    """A volume on one node. It has no record until its worker reports it."""
+
+    name: str
+    node: types.Node
+    records: Sequence[types.VolumeCopy]
+    left_by: set[SlotName]
+    writers: dict[SlotName, Writer] = field(default_factory=dict)
+    former_node_ids: set[str] = field(default_factory=set)
+    """The ids that its host had before it left the swarm and joined again."""
+
+    @property
+    def recorded(self) -> dict[SlotName, bool]:
+        """The slots that last wrote to it according to its worker, with whether each was stateful."""
+        return {SlotName(e.service, e.slot): e.stateful for record in self.records for e in record.users}
+
+    @property
+    def users(self) -> dict[SlotName, bool]:
+        """The slots whose newest data it has, also of removed services, with whether each is stateful."""
+        stayed = {slot: stateful for slot, stateful in self.recorded.items() if slot not in self.left_by}
+        return stayed | {slot: each.service.spec.stateful for slot, each in self.writers.items()}
+
+    @property
+    def is_left_behind(self) -> bool:
+        return bool(self.left_by) and not self.users
+
+    def is_visible_to(self, spec: types.ServiceSpec) -> bool:
+        """Report whether a task would run on the executor that has the data."""
+        offered = self.node.capabilities
+        records = [each for each in self.records if any(u.stateful for u in each.users)] or self.records
+        has_engine = "docker" in offered.executors or any(each.docker for each in records)
+        is_container = has_engine and spec.image not in offered.images
+        return not records or any(each.bound or each.docker == is_container for each in records)
+
+
+class Copies:
+    """The copies as one transaction sees them, including the tasks that it has placed."""
+
+    def __init__(self, transaction: Transaction) -> None:
+        self._transaction = transaction
+        self._homes = transaction.get_index(Homes)
+        self._copies: dict[str, dict[str, Copy]] = {}
+        self._placed: dict[str, list[types.Task]] = {}
+
+    def named(self, name: str) -> Mapping[str, Copy]:
+        """Return the copies of a volume, by node id."""
+        if name not in self._copies:
+            self._read(name)
+        for task in self._placed.pop(name, ()):
+            self._add(name, task.node_id, task)
+        return self._copies[name]
+
+    def of_source(self, source: str, task: types.Task) -> list[Copy]:
+        """Return the copies that a task could find for one of its mounts."""
+        if not depends_on_node(source):
+            return list(self.named(name_on(source, task, types.Node())).values())
+        nodes = self._transaction.scan(types.Node)
+        return list(filter(None, (self.named(name_on(source, task, e)).get(e.meta.id) for e in nodes)))
+
+    def of(self, task: types.Task) -> list[Copy]:
+        """Return the copies of all local volumes of a task."""
+        return [each for source in local_volumes(task.spec) for each in self.of_source(source, task)]
+
+    def on(self, task: types.Task, node: types.Node, *, written: bool = False) -> Iterator[Copy]:
+        """Yield the existing copies that a task would mount on a node, or only those that it would write."""
+        for name, writes in volumes_on(task, node).items():
+            if (writes or not written) and (copy := self.named(name).get(node.meta.id)) is not None:
+                yield copy
+
+    def add_placed(self, task: types.Task, node: types.Node) -> None:
+        for name in volumes_on(task, node):
+            self._placed.setdefault(name, []).append(task)
+
+    def _read(self, name: str) -> None:
+        self._copies[name] = copies = dict[str, Copy]()
+        for node_id in self._homes.reports.of(name):
+            self._copy(name, node_id)
+        for task in filter(None, (self._transaction.peek(types.Task, e) for e in self._homes.mounting(name))):
+            self._add(name, task.node_id, task)
+        for service, slot, home in self._homes.residents(name):
+            writer = Writer(service, slot <= service.spec.replicas, self._homes.is_certain(home))
+            self._add(name, home.node_id, slot_task(service, slot), writer)
+        for old in [each for each in copies.values() if has_left(each.node)]:
+            if (new := next((each for each in copies.values() if _is_same(old, each)), None)) is not None:
+                new.writers = old.writers | new.writers
+                new.left_by |= old.left_by
+                new.former_node_ids |= {old.node.meta.id, *old.former_node_ids}
+                del copies[old.node.meta.id]
+
+    def _copy(self, name: str, node_id: str) -> Copy | None:
+        copies = self._copies[name]
+        if node_id not in copies and (node := self._transaction.peek(types.Node, node_id)) is not None:
+            records = self._homes.reports.of(name).get(node_id, ())
+            copies[node_id] = Copy(name, node, records, self._homes.left_by(name, node_id))
+        return copies.get(node_id)
+
+    def _add(self, name: str, node_id: str, task: types.Task, writer: Writer | None = None) -> None:
+        """Add a task's use of a copy, or with `writer` a home's."""
+        copy, service = self._copy(name, node_id), self._transaction.peek(types.Service, task.service_id)
+        if copy and service and not is_job(task.spec) and volumes_on(task, copy.node).get(name):
+            slot, writer = SlotName(service.spec.name, task.slot), writer or Writer(service)
+            copy.writers[slot] = writer._replace(is_active=True) if slot in copy.writers else writer
+
+
+def _is_same(old: Copy, new: Copy) -> bool:
+    """Report whether a new node has the copy of a node that has left. Unrelated hosts can share a name."""
+    is_alike = old.recorded.keys() <= new.recorded.keys() and new.left_by <= old.left_by
+    return is_rejoined_as(old.node, new.node) and bool(new.records) and is_alike

@@ -1,0 +1,259 @@
+"""The index of the node that has each slot's local volumes, and of the copies that slots have left.
+
+A slot's home is the node of its last task, so no worker's claim can change it. The index is saved in
+snapshots, because a scale to zero deletes the tasks. The workers' records outlive the service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import NamedTuple
+
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.mounts import local_volumes
+from swarmnet.core.orchestrator.placement import is_on_node, needs_room
+from swarmnet.core.orchestrator.slots.nodes import is_lost, is_shutting_down
+from swarmnet.core.orchestrator.slots.volumes.names import name_on, slot_task, volumes_on
+from swarmnet.core.orchestrator.slots.volumes.reports import Reports
+from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_wanted
+from swarmnet.core.text.timestamps import seconds
+
+
+class Home(NamedTuple):
+    """A slot's node and volumes, with the task that last used them."""
+
+    node_id: str
+    volumes: tuple[str, ...]
+    task_id: str
+    recovered: bool = False
+    """It dates from a state that the swarm was recovered from, so the slot may have moved since."""
+
+
+class SlotName(NamedTuple):
+    """A slot by the name of its service, which is the same after the service is created again."""
+
+    service: str
+    slot: int
+
+    def __str__(self) -> str:
+        return f"{self.service}.{self.slot}" if self.slot else self.service
+
+
+def _uses_home(task: types.Task) -> bool:
+    return bool(
+        task.slot and is_placed(task) and task.stand_in != types.STAND_IN_EXTRA and local_volumes(task.spec)
+    )
+
+
+class Homes:
+    """The slots' homes, updated while a command is applied."""
+
+    def __init__(self) -> None:
+        self.reports = Reports()
+        self._nodes: dict[str, types.Node] = {}
+        self._services: dict[str, types.Service] = {}
+        self._service_ids: dict[str, str] = {}
+        self._homes: dict[str, dict[int, tuple[Home, ...]]] = {}
+        """By service and slot: the home, then the previous one, in case the node rejects the task."""
+        self._residents: dict[str, dict[tuple[str, int], Home]] = {}
+        """The current homes by volume name, then by service id and slot."""
+        self._mounting: dict[str, dict[str, None]] = {}
+        """The ids of the tasks that use a volume now, by its name."""
+        self._alive: dict[str, tuple[str, ...]] = {}
+        """The volumes of those tasks, by task id."""
+        self._left: dict[str, dict[str, set[SlotName]]] = {}
+        """The slots that moved away from a copy, by node id and volume name."""
+        self._heirs: set[str] = set()
+        """The ids of the tasks of start-first updates, which move the home only once they run."""
+        self._ended: dict[str, types.Task] = {}
+        """The ended tasks that used local volumes and needed room on their node."""
+        self._reboots: dict[str, float] = {}
+
+    def of(self, task: types.Task) -> Home | None:
+        """Return the home of a task's slot, if the task has local volumes."""
+        return next(iter(self._known(task)), None) if local_volumes(task.spec) else None
+
+    def vacated(self) -> Iterable[types.Task]:
+        """Return the last task of each home that is unused now, if the task needed room on its node."""
+        return self._ended.values()
+
+    def residents(self, name: str) -> Iterator[tuple[types.Service, int, Home]]:
+        """Yield the service, number and home of each slot whose home has this volume."""
+        for (service_id, slot), home in self._residents.get(name, {}).items():
+            yield self._services[service_id], slot, home
+
+    def mounting(self, name: str) -> Collection[str]:
+        """Return the ids of the tasks that use a volume of this name now."""
+        return self._mounting.get(name, ())
+
+    def rebooted_at(self, node_id: str) -> float | None:
+        """Return when a node last went down after an announced shutdown, or returned from one."""
+        return self._reboots.get(node_id)
+
+    def is_certain(self, home: Home) -> bool:
+        """Report whether a slot cannot have moved on from its home without the managers' knowledge."""
+        return not home.recovered or any(e in home.volumes for e in self._node(home.node_id).recovered_in_use)
+
+    def left_by(self, name: str, node_id: str) -> set[SlotName]:
+        """Return the slots that used a copy, and have continued on another."""
+        left = set(self._left.get(node_id, {}).get(name, ()))
+        for user in self._recorded(name, node_id):
+            home = self._residents.get(name, {}).get((self._service_ids.get(user.service, ""), user.slot))
+            # A lost home may be this host's entry from before it joined again.
+            if home is None or is_lost(self._nodes.get(home.node_id)):
+                continue
+            if home.node_id != node_id and self.is_certain(home):
+                left.add(user)
+        return left
+
+    def _recorded(self, name: str, node_id: str) -> set[SlotName]:
+        records = self.reports.of(name).get(node_id, ())
+        return {SlotName(each.service, each.slot) for record in records for each in record.users}
+
+    def _known(self, task: types.Task) -> tuple[Home, ...]:
+        return self._homes.get(task.service_id, {}).get(task.slot, ())
+
+    def _node(self, node_id: str) -> types.Node:
+        return self._nodes.get(node_id) or types.Node(meta=types.Meta(id=node_id))
+
+    def replace_task(self, old: types.Task | None, new: types.Task | None) -> None:
+        if new is not None and new.spec.mounts:
+            if _uses_home(new) and new.service_id in self._services:
+                self._follow(old, new)
+            if is_on_node(new) and new.meta.id not in self._alive:
+                self._alive[new.meta.id] = names = tuple(volumes_on(new, self._node(new.node_id)))
+                for name in names:
+                    self._mounting.setdefault(name, {})[new.meta.id] = None
+        if old is not None and (new is None or is_ended(new)):
+            self._heirs.discard(old.meta.id)
+            for name in self._alive.pop(old.meta.id, ()):
+                del self._mounting[name][old.meta.id]
+                if not self._mounting[name]:
+                    del self._mounting[name]
+        if old is not None and new is None:
+            self._ended.pop(old.meta.id, None)
+
+    def _follow(self, old: types.Task | None, new: types.Task) -> None:
+        id_, known, has_run = new.meta.id, self._known(new), new.HasField("started_at")
+        is_new = (
+            old is None or not is_placed(old) or (old.stand_in == types.STAND_IN_EXTRA and is_wanted(new))
+        )
+        if new.state == types.TASK_STATE_REJECTED and not has_run:
+            if self._is_last(new) and (len(known) == 1 or known[1].node_id != new.node_id):
+                self._move(new, known[1:])
+        elif is_new and known and known[0].task_id in self._alive and not (new.stand_in or has_run):
+            self._heirs.add(id_)
+        elif is_new or (has_run and id_ in self._heirs):
+            self._heirs.discard(id_)
+            volumes = tuple(volumes_on(new, self._node(new.node_id)))
+            self._move(new, (Home(new.node_id, volumes, id_), *known[:1]))
+        if is_ended(new) and needs_room(new.spec) and self._is_last(new):
+            self._ended[id_] = new
+        if old is None and is_wanted(new):  # a snapshot of 0.6.0 has no other record of a move
+            self._mark_left(new.left_behind.node_id, new.left_behind.names, SlotName(new.spec.name, new.slot))
+
+    def _is_last(self, task: types.Task) -> bool:
+        return any(each.task_id == task.meta.id for each in self._known(task)[:1])
+
+    def _move(self, task: types.Task, homes: tuple[Home, ...]) -> None:
+        """Give a slot new homes, and note which copies it leaves and which it takes."""
+        user, known = SlotName(task.spec.name, task.slot), self._known(task)
+        for each in known:
+            self._ended.pop(each.task_id, None)
+        if known and homes and known[0].node_id != homes[0].node_id:
+            self._mark_left(known[0].node_id, known[0].volumes, user)
+        for home in homes[:1]:
+            left = self._left.get(home.node_id, {})
+            for name in left.keys() & home.volumes:
+                left[name] &= self._recorded(name, home.node_id) - {user}
+        self._set(task.service_id, task.slot, homes)
+
+    def _mark_left(self, node_id: str, names: Iterable[str], *users: SlotName) -> None:
+        for name in names if users and node_id in self._nodes else ():
+            self._left.setdefault(node_id, {}).setdefault(name, set()).update(users)
+
+    def _set(self, service_id: str, slot: int, homes: tuple[Home, ...]) -> None:
+        slots = self._homes.setdefault(service_id, {})
+        for name in {name for home in slots.pop(slot, ())[:1] for name in home.volumes}:
+            del self._residents[name][service_id, slot]
+            if not self._residents[name]:
+                del self._residents[name]
+        if homes:
+            slots[slot] = homes
+            for name in homes[0].volumes:
+                self._residents.setdefault(name, {})[service_id, slot] = homes[0]
+
+    def replace_service(self, old: types.Service | None, new: types.Service | None) -> None:
+        if new is not None:
+            self._services[new.meta.id], self._service_ids[new.spec.name] = new, new.meta.id
+        elif old is not None:
+            slots = self._homes.get(old.meta.id, {})
+            for name in {name for homes in slots.values() for name in homes[0].volumes}:
+                for node_id in self.reports.of(name):  # without the homes, this could not be derived
+                    self._mark_left(node_id, [name], *self.left_by(name, node_id))
+            for slot in list(slots):
+                self._set(old.meta.id, slot, ())
+            self._homes.pop(old.meta.id, None)
+            self._service_ids.pop(old.spec.name, None)
+            del self._services[old.meta.id]
+
+    def replace_node(self, old: types.Node | None, new: types.Node | None) -> None:
+        before, after = old or types.Node(), new or types.Node()
+        id_ = after.meta.id or before.meta.id
+        removed = self.reports.replace(id_, before.capabilities.volumes, after.capabilities.volumes)
+        if new is None:
+            for each in self._nodes, self._left, self._reboots:
+                each.pop(id_, None)
+            return
+        self._nodes[id_] = new
+        for name in removed if new.capabilities.HasField("volumes") else ():
+            self._forget_copy(name, id_)
+        was_off, is_off = is_shutting_down(before), is_shutting_down(new)
+        if was_off != is_off or (is_off and before.state != new.state):
+            self._reboots[id_] = seconds(new.meta.updated_at)
+
+    def _forget_copy(self, name: str, node_id: str) -> None:
+        """Release the idle slots of a removed copy. A slot that should run may only lack its disk for now."""
+        self._left.get(node_id, {}).pop(name, None)
+        for service, slot, home in list(self.residents(name)):
+            is_idle = slot > service.spec.replicas or is_job(service.spec)
+            if home.node_id == node_id and is_idle and home.task_id not in self._alive:
+                rest = tuple(each for each in home.volumes if each != name)
+                self._set(service.meta.id, slot, (home._replace(volumes=rest),) if rest else ())
+
+    def mark_recovered(self) -> None:
+        """Stop trusting which copies are current. Only for a state that is about to become a snapshot."""
+        self._left.clear()
+        for service_id, slots in self._homes.items():
+            for slot, homes in list(slots.items()):
+                self._set(service_id, slot, tuple(each._replace(recovered=True) for each in homes))
+
+    def freeze(self) -> Callable[[], bytes]:
+        saved = store.SlotHomes(has_left=True, reboots=self._reboots)
+        for service_id, slots in self._homes.items():
+            for slot, homes in slots.items():
+                for home in homes:
+                    saved.homes.add(service_id=service_id, slot=slot, **home._asdict())
+        for node_id, copies in self._left.items():
+            for name, users in copies.items():
+                for user in sorted(users):
+                    saved.left.add(node_id=node_id, name=name, **user._asdict())
+        return saved.SerializeToString
+
+    def restore(self, encoded: bytes) -> None:
+        saved = store.SlotHomes.FromString(encoded)
+        self._homes, self._residents = {}, {}
+        self._reboots.update(saved.reboots)
+        for each in (each for each in saved.homes if each.service_id in self._services):
+            task = slot_task(self._services[each.service_id], each.slot)
+            names = (
+                name_on(e, task, self._node(each.node_id)) for e in each.volumes
+            )  # 0.6.0 saved templates
+            home = Home(each.node_id, tuple(names), each.task_id, each.recovered)
+            self._set(each.service_id, each.slot, (*self._known(task), home))
+        if saved.has_left:
+            self._left = {}
+        for left in saved.left:
+            self._mark_left(left.node_id, [left.name], SlotName(left.service, left.slot))

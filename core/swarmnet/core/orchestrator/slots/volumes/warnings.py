@@ -1,0 +1,43 @@
+"""Warnings about a task that gets an empty volume, or becomes a copy's second writer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.mounts import local_volumes
+from swarmnet.core.orchestrator.slots.volumes.copies import Copies
+from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
+from swarmnet.core.orchestrator.slots.volumes.search import list_nodes
+
+
+def empty_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Node]) -> Iterator[str]:
+    """Warn of each volume that has a copy which the task would miss on one of its possible `nodes`."""
+    for source in local_volumes(task.spec):
+        found = copies.of_source(source, task)
+        filled = {each.node.meta.id for each in found if each.is_visible_to(task.spec)}
+        if found and (empty := [each for each in nodes if each.meta.id not in filled]):
+            yield (
+                f"{SlotName(task.spec.name, task.slot)} {'gets' if len(empty) == len(nodes) else 'may get'} "
+                f"an empty volume {found[0].name}, although there is one on "
+                f"{list_nodes(e.node for e in found)}. To use that data, constrain the service to its node"
+            )
+
+
+def second_writers(copies: Copies, task: types.Task, nodes: Sequence[types.Node]) -> Iterator[str]:
+    """Warn of each volume that another service writes to on one of the task's possible `nodes`."""
+    others = {
+        copy.name: (slot, node)
+        for node in nodes
+        for copy in copies.on(task, node, written=True)
+        for slot, writer in copy.writers.items()
+        if writer.is_active and slot.service != task.spec.name
+    }
+    remedy = "scale that service to zero first" if is_job(task.spec) else "use another volume"
+    for name, (slot, node) in others.items():
+        yield (
+            f"service {task.spec.name} {'may become' if nodes[1:] else 'is'} a second writer of volume "
+            f"{name} on node {node.hostname}, beside {slot}. Unless they can share it, mount it readonly or "
+            f"{remedy}"
+        )

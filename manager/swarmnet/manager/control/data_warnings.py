@@ -1,0 +1,139 @@
+"""Warnings about what a change of a service or a node means for the data in local volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.docker.option_labels import STATEFUL
+from swarmnet.core.identity.roles import is_being_promoted
+from swarmnet.core.orchestrator.constraints import is_pinned
+from swarmnet.core.orchestrator.modes import REPLICATED, is_job
+from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
+from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.slots.destination import Destinations
+from swarmnet.core.orchestrator.slots.nodes import is_lost, is_rejoined_as, may_keep
+from swarmnet.core.orchestrator.slots.volumes import warnings
+from swarmnet.core.orchestrator.slots.volumes.copies import Copies
+from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
+from swarmnet.core.orchestrator.slots.volumes.names import depends_on_slot, slot_task, volumes_on
+from swarmnet.core.orchestrator.slots.volumes.search import Blocked, is_single
+from swarmnet.core.orchestrator.tasks import is_wanted
+from swarmnet.core.store.state import Transaction
+
+_STATEFUL: Final = f"--stateful, or the label {STATEFUL}=true in a stack file or with docker"
+_MAX_LISTED: Final = 50
+
+
+def service_warnings(
+    transaction: Transaction, service: types.Service, before: types.ServiceSpec | None, now: float
+) -> Iterator[str]:
+    """Yield the warnings for a new or changed service. An update that keeps their cause repeats none."""
+    spec = service.spec
+    if before is not None and before.stateful and not spec.stateful:
+        yield (
+            f"service {spec.name} is no longer stateful: its tasks can move without their local volumes. "
+            f"To undo that, use {_STATEFUL}"
+        )
+    if not (volumes := local_volumes(spec)):
+        return
+    known = set(_own_writers(before)) if before is not None else set()
+    yield from (each for each in _own_writers(spec) if each not in known)
+    if before is None and is_single(spec) and not (spec.stateful or is_pinned(spec.constraints)):
+        task = slot_task(service, 1)
+        if _writes(spec) or not any(each.writers for each in Copies(transaction).of(task)):
+            yield (
+                f"if its node is down or drained, service {spec.name} moves to another one without the data "
+                f"in volume {', '.join(volumes)}. To make it wait for its node, use {_STATEFUL}"
+            )
+    if before is None or _placement(before) != _placement(spec):
+        yield from _placement_warnings(transaction, service, now)
+
+
+def _placement(spec: types.ServiceSpec) -> tuple[object, ...]:
+    return local_mounts(spec), list(spec.constraints), bool(spec.replicas), spec.stateful
+
+
+def _writes(spec: types.ServiceSpec) -> list[str]:
+    return sorted({each.source for each in local_mounts(spec) if not each.read_only})
+
+
+def _own_writers(spec: types.ServiceSpec) -> Iterator[str]:
+    """Warn of the ways in which two tasks of one service can write to one copy."""
+    if spec.stateful or is_job(spec) or spec.max_replicas_per_node == 1 or not (written := _writes(spec)):
+        return
+    if types.UPDATE_ORDER_START_FIRST in (spec.update.order, spec.rollback.order):
+        yield (
+            f"with start-first, each new task of service {spec.name} is a second writer of volume "
+            f"{', '.join(written)} until the old one has stopped. A database needs stop-first"
+        )
+    if spec.replicas > 1 and (shared := [each for each in written if not depends_on_slot(each)]):
+        yield (
+            f"replicas of service {spec.name} on the same node all write to its volume {', '.join(shared)}. "
+            "To keep them apart, use --replicas-max-per-node 1, or a name such as data-{{.Task.Slot}}"
+        )
+
+
+def _placement_warnings(transaction: Transaction, service: types.Service, now: float) -> Iterator[str]:
+    """Predict where the service's first slot goes, and warn of what it finds there."""
+    spec, destinations = service.spec, Destinations(transaction, now)
+    if spec.mode in REPLICATED and not spec.replicas:
+        return
+    task = slot_task(service, min(spec.replicas, 1))
+    nodes = [each for each in transaction.scan(types.Node) if not is_lost(each) and may_keep(each, spec)]
+    if task.slot:
+        if isinstance(found := destinations.by_volumes(task, lambda *_: True), Blocked):
+            yield f"{SlotName(spec.name, 1)} will wait: {found.reason}"
+            return
+        nodes = [e for e in nodes if found.node_id in ("", e.meta.id) and e.meta.id not in found.avoid]
+    yield from warnings.second_writers(destinations.copies, task, nodes)
+    if spec.replicas == 1:
+        yield from warnings.empty_volumes(destinations.copies, task, nodes)
+
+
+def drain_warnings(transaction: Transaction, node: types.Node) -> list[str]:
+    """Name the stateful tasks that a drain or promotion stops, and the volumes that other tasks leave."""
+    stopped, moved = set[str](), set[str]()
+    for task in transaction.get_index(Placement).tasks_on(node.meta.id).values():
+        service = transaction.peek(types.Service, task.service_id)
+        if service is not None and is_wanted(task) and (volumes := volumes_on(task, node)):
+            text = f"{SlotName(task.spec.name, task.slot)} (volume {', '.join(volumes)})"
+            (stopped if service.spec.stateful else moved).add(text)
+    name, found = node.hostname, []
+    if stopped and is_being_promoted(node):
+        found.append(
+            f"managers run no tasks, so these stateful tasks stop until {name} is demoted: "
+            f"{_list(sorted(stopped))}. To have both, demote it, and join its host as a manager beside its "
+            "worker"
+        )
+    elif stopped:
+        found.append(f"these stateful tasks stop until {name} is active again: {_list(sorted(stopped))}")
+    if moved:
+        found.append(f"the volumes of these tasks stay behind on {name}: {_list(sorted(moved))}")
+    return found
+
+
+def removal_warnings(transaction: Transaction, node: types.Node) -> Iterator[str]:
+    """Warn of the stateful slots that lose their data with a node, and of its name if that stays reserved."""
+    successors = [e for e in transaction.named(types.Node, node.hostname) if is_rejoined_as(node, e)]
+    for each in (each for each in successors if each.name_taken):
+        yield (
+            f"constraints on the hostname {node.hostname} do not match its new entry. If that is the same "
+            f"host, run `swarmnet node update --accept-name {each.meta.id}`"
+        )
+    kept = {copy.name for each in successors for copy in each.capabilities.volumes.copies}
+    copies, names = Copies(transaction), {each.name for each in node.capabilities.volumes.copies} - kept
+    lost = [
+        f"{slot} (volume {copy.name})"
+        for copy in filter(None, (copies.named(name).get(node.meta.id) for name in sorted(names)))
+        for slot, writer in copy.writers.items()
+        if slot.slot and writer.service.spec.stateful
+    ]
+    if lost:
+        yield f"these stateful slots continue without their data on {node.hostname}: {_list(lost)}"
+
+
+def _list(items: Sequence[str]) -> str:
+    more = len(items) - _MAX_LISTED
+    return ", ".join(items[:_MAX_LISTED]) + (f", and {more} more" if more > 0 else "")
