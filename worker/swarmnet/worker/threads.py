@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, ParamSpec, TypeVar
+
+from swarmnet.host.aio.cancellation import discard_exception
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -43,6 +45,19 @@ class Threads:
             if timer.when() > asyncio.get_running_loop().time():
                 timer.cancel()
                 self._free.release()
+
+
+async def run_to_end(work: Awaitable[T]) -> T:
+    """Await `work`, and delay a cancellation until it has ended, so that no thread of it is still writing."""
+    task = asyncio.ensure_future(work)
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        while not task.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait({task})
+        discard_exception(task)
+        raise
 
 
 async def _run_in_thread(work: Callable[[], T]) -> T:

@@ -221,7 +221,7 @@ async def test_put_replaces_image_with_equivalent_name(store: ImageStore, tmp_pa
         (layout := Layout(tmp_path / "new")).finish(layout.layer([file("a", secrets.token_bytes(8))]))
         whole = layout.path / "index.json"
         expected = whole.read_bytes()
-        store.put(layout.path, name)
+        store.put({name: layout.path})
         assert store.names() == tuple(dict.fromkeys((HOST, "web", name)))
         (kept,) = store.folder.glob("[!.]*/index.json")
         assert kept.read_bytes() == expected

@@ -75,7 +75,7 @@ async def test_ten_releases_take_little_more_space_than_one(store: ImageStore, d
     used = []
     for number in range(10):
         layers = [file("base", bytes(MIB))], [file("library", bytes(MIB))], [file("version", b"%d" % number)]
-        store.put(add(store, ".new", *layers), f"app:{number}")
+        store.put({f"app:{number}": add(store, ".new", *layers)})
         await store.prepare(f"app:{number}", "task")
         await store.sweep()
         used.append(shutil.disk_usage(disk).used)

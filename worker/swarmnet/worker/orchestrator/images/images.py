@@ -20,12 +20,12 @@ import os
 import re
 import secrets
 import shlex
-import shutil
 import signal
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -40,7 +40,9 @@ from swarmnet.host.system import disk
 from swarmnet.host.system.files import sync_folder
 from swarmnet.worker.orchestrator.images import leftovers, merged, oci
 from swarmnet.worker.orchestrator.images.pulls import Pulls
+from swarmnet.worker.orchestrator.images.replacement import Replacement
 from swarmnet.worker.orchestrator.images.unpacked_images import UnpackedImages
+from swarmnet.worker.orchestrator.removal import check_unmounted, mount_in, sweep_tree
 from swarmnet.worker.threads import Threads
 
 _REMOVED: Final = ".removed-"
@@ -125,6 +127,8 @@ class ImageStore:
         self._sweep_lock = asyncio.Lock()
         self._choice_lock = asyncio.Lock()
         """The lock that keeps an image from being collected just as a task finds it."""
+        self._rename_lock = threading.Lock()
+        """The lock that keeps other threads from acting on a rename that may still be undone."""
 
     def names(self) -> tuple[str, ...]:
         """Return the names of `host` and the loaded images, but not of pulled ones. This blocks."""
@@ -257,23 +261,34 @@ class ImageStore:
                     sizes.update(self._unpacked.sizes(oci.read(folder)))
         return parts
 
-    def put(self, layout: Path, name: str) -> None:
-        """Move a complete OCI layout into the store, replacing any image of the same name.
+    def put(self, layouts: Mapping[str, Path]) -> None:
+        """Move complete OCI layouts into the store by name, replacing the images of those names: all or none.
 
-        Raise InUse if the old image consists of plain files that tasks are running on.
+        Raise InUse if an old image has a mount point, or consists of plain files that tasks are running on.
         """
+        for name, layout in layouts.items():
+            for each in self._replaced_by(name):
+                check_unmounted(each, f"image {name}")
+            _share_blobs(layout, set(self._folders().values()))
+        with self._rename_lock, ExitStack() as undo:
+            for name in layouts:
+                if any(_is_plain(each) and self._is_used(each) for each in self._replaced_by(name)):
+                    raise _in_use(name)
+            replacement = Replacement(self.folder, undo)
+            for name, layout in layouts.items():
+                replacement.install(layout, target := self.folder / image_names.folder_of(name))
+                for each in self._replaced_by(name) - {target}:
+                    replacement.set_aside(each)
+            sync_folder(self.folder)
+            undo.pop_all()
+        for each in replacement.replaced:
+            with suppress(OSError):  # the load has succeeded, and this only frees space
+                self._mark_removed(each)
+
+    def _replaced_by(self, name: str) -> set[Path]:
         target, plain = self.folder / image_names.folder_of(name), image_names.untagged(name)
-        replaced = {
-            folder for known, folder in self._folders().items() if image_names.untagged(known) == plain
-        }
-        replaced |= {target} if target.exists() else set()
-        if any(_is_plain(each) and self._is_used(each) for each in replaced):
-            raise _in_use(name)
-        _share_blobs(layout, set(self._folders().values()))
-        for each in replaced:
-            self._mark_removed(each)
-        layout.rename(target)
-        sync_folder(self.folder)
+        same = {folder for known, folder in self._folders().items() if image_names.untagged(known) == plain}
+        return same | {target} if target.exists() else same
 
     def remove(self, ref: str) -> list[str]:
         """Rename the unused images with this name or ID for `sweep` to delete, and return their names.
@@ -282,6 +297,8 @@ class ImageStore:
         """
         if not (folders := self._matching(ref)):
             raise NotFound(f"no such image: {ref}")
+        for each in folders:
+            check_unmounted(each, f"image {ref}")
         if not (removed := [_name(each) for each in sorted(folders) if self._remove_unused(each)]):
             raise _in_use(ref)
         return removed
@@ -296,9 +313,9 @@ class ImageStore:
         return found
 
     def _remove_unused(self, folder: Path) -> bool:
-        if self._is_used(folder):
+        if self._is_used(folder) or mount_in(folder):
             return False
-        with suppress(FileNotFoundError):  # removed concurrently
+        with self._rename_lock, suppress(FileNotFoundError):  # removed concurrently
             renamed = self._mark_removed(folder)
             if self._is_used(folder):  # a task started using it in the meantime
                 renamed.rename(folder)
@@ -405,8 +422,10 @@ class ImageStore:
         return removed
 
     def _sweep_removed(self) -> None:
-        for each in self.folder.glob(f"{_REMOVED}*"):
-            shutil.rmtree(each, ignore_errors=True)
+        with self._rename_lock:
+            removed = list(self.folder.glob(f"{_REMOVED}*"))
+        for each in removed:
+            sweep_tree(each)
 
     def _keys(self) -> set[str]:
         keys: set[str] = set()

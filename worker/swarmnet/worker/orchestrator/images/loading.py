@@ -11,7 +11,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
@@ -22,7 +22,7 @@ from swarmnet.host.system.files import make_folder
 from swarmnet.host.system.oom import remove_oom_protection
 from swarmnet.worker.orchestrator.images.leftovers import temporary_folder, writing
 from swarmnet.worker.orchestrator.process.programs import program
-from swarmnet.worker.threads import Threads
+from swarmnet.worker.threads import Threads, run_to_end
 
 _MAX_CONCURRENT: Final = 4
 _TIMEOUT_S: Final = 3.5
@@ -31,8 +31,8 @@ _IDLE_S: Final = 60.0
 """The idle time after which an unfinished load is aborted and a finished one is forgotten."""
 _MAX_REASON_CHARS: Final = 1000
 
-Put = Callable[[Path, str], None]
-"""A callback that moves a complete OCI layout into the store under a name."""
+Put = Callable[[Mapping[str, Path]], None]
+"""A callback that moves complete OCI layouts into the store under their names."""
 
 
 class Uploads:
@@ -167,19 +167,16 @@ class _Upload:
                 raise FailedPrecondition(
                     reason or f"the image import exited with status {self._process.returncode}"
                 )
-            names = await self._threads.run(self._put_all, json.loads(output))
-            self._state.names.extend(names)
+            layouts = {name: self._folder / folder for name, folder in json.loads(output).items()}
+            # An abort deletes the upload's directory, and must not catch a layout on its way into the store.
+            await run_to_end(self._threads.run(self._put, layouts))
+            self._state.names.extend(layouts)
             self._state.done = True
         except (OSError, InUse, FailedPrecondition) as error:
             self._state.error = str(error)
         finally:
             await self._writing.aclose()
             await self._threads.run(shutil.rmtree, self._folder, ignore_errors=True)
-
-    def _put_all(self, made: dict[str, str]) -> list[str]:
-        for name, folder in made.items():
-            self._put(self._folder / folder, name)
-        return list(made)
 
     async def end(self) -> None:
         """Abort the upload and delete its temporary files. Images already in the store stay."""

@@ -20,7 +20,7 @@ from swarmnet.host.system import disk
 from swarmnet.host.system.files import make_folder, sync_folder
 from swarmnet.worker.orchestrator.images.leftovers import BLOBS, temporary_folder
 from swarmnet.worker.orchestrator.single_flight import SingleFlight
-from swarmnet.worker.threads import Threads
+from swarmnet.worker.threads import Threads, run_to_end
 
 _MAX_CONCURRENT: Final = 4
 _FIRST_PAUSE_S: Final = 2.0
@@ -103,7 +103,8 @@ class Pulls:
                 await self._threads.run(make_folder, layout)
                 command = ["swarmnet.worker.orchestrator.images.pulling", str(layout)]
                 digest = await jobs.run(command, name, RegistryAuth.FromString(auth), report)
-                await self._threads.run(_install, layout, self._store / pulled_folder_of(name, digest))
+                target = self._store / pulled_folder_of(name, digest)
+                await run_to_end(self._threads.run(_install, layout, target))
             except FailedPrecondition as error:
                 self._backoff.record(name, auth, now(), error)
                 raise

@@ -25,6 +25,7 @@ from swarmnet.host.system.oom import remove_oom_protection
 from swarmnet.worker.orchestrator.images.oci import Contents
 from swarmnet.worker.orchestrator.images.unpacking import find_root, layer_sizes
 from swarmnet.worker.orchestrator.process.programs import program
+from swarmnet.worker.orchestrator.removal import sweep_tree
 from swarmnet.worker.orchestrator.sandbox.layer_stack import DIFF, layers_of
 from swarmnet.worker.orchestrator.single_flight import SingleFlight
 from swarmnet.worker.threads import Threads
@@ -99,7 +100,7 @@ class UnpackedImages:
             used = set(keys).union(*self._held.values(), self._attempts)
             moved = await self._threads.run(self._mark_removed, present, used)
         for each in moved:
-            await self._threads.run(shutil.rmtree, each, ignore_errors=True)
+            await self._threads.run(sweep_tree, each)
 
     def _names(self) -> list[str]:
         return os.listdir(self._folder) if self._folder.is_dir() else []

@@ -19,9 +19,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
 import signal
-import subprocess
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -34,6 +32,7 @@ from swarmnet.core.limits import STOP_GRACE_PERIOD_S
 from swarmnet.host.system.boot import boot_id
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process import shim_processes, volumes
+from swarmnet.worker.orchestrator.removal import remove_tree
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.shim import shim
 
@@ -313,12 +312,7 @@ class TaskDirectory:
                     os.kill(pid, signal.SIGKILL)
 
     def remove(self) -> None:
-        try:
-            if self.path.exists():
-                shutil.rmtree(self.path)
-        except RecursionError:  # the task nested its directories too deeply for Python
-            if subprocess.run(["rm", "-rf", "--", self.path], check=False).returncode:
-                raise OSError(f"cannot remove {self.path}") from None
+        remove_tree(self.path)
 
 
 def _claim(fields: dict[str, list[str]]) -> Claim:

@@ -18,6 +18,7 @@ from swarmnet.core.errors import InUse
 from swarmnet.host.system.files import replace_file
 from swarmnet.host.system.libc import syncfs
 from swarmnet.worker.orchestrator.images import merged
+from swarmnet.worker.orchestrator.removal import check_unmounted, sweep_tree
 
 _REMOVED: Final = ".removed-"
 """The name prefix of a volume that awaits deletion. Real volume names begin with a letter or digit."""
@@ -86,6 +87,7 @@ class NamedVolumes:
                 return False
             if is_used():
                 raise InUse(f"volume {name} is in use")
+            check_unmounted(self.folder / name, f"volume {name}")
             for each in _staging(self.folder / name):
                 shutil.rmtree(each, ignore_errors=True)
             (self.folder / name).rename(self.folder / f"{_REMOVED}{secrets.token_hex(8)}")
@@ -95,7 +97,7 @@ class NamedVolumes:
     def sweep(self) -> None:
         """Delete the files of removed volumes. This blocks, and is safe to call concurrently."""
         for each in self.folder.glob(f"{_REMOVED}*"):
-            shutil.rmtree(each, ignore_errors=True)
+            sweep_tree(each)
 
 
 def prepare(volume: Path, source: merged.Entry, user: tuple[int, int], *, durable: bool) -> None:

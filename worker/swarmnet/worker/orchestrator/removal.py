@@ -1,0 +1,47 @@
+"""Deletion of directory trees that never reaches into a file system that someone has mounted there."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+from swarmnet.core.errors import InUse
+from swarmnet.worker.orchestrator.process.private import mount_table, unescape_path
+
+
+def mount_in(folder: Path) -> Path | None:
+    """Return a mount point at or beneath `folder`, or None. A symbolic link has none."""
+    real = Path(os.path.realpath(folder.parent), folder.name)
+    # Network namespaces hold no files, and there is one for each task.
+    points = (unescape_path(line.split(" ")[4]) for line in mount_table() if " - nsfs " not in line)
+    return next((each for each in points if f"{each}/".startswith(f"{real}/")), None)
+
+
+def check_unmounted(folder: Path, what: str) -> None:
+    """Raise InUse if a file system is mounted at or beneath `folder`, which holds `what`."""
+    if point := mount_in(folder):
+        raise InUse(f"{what} is in use: a file system is mounted at {point}", hint="Unmount it first.")
+
+
+def remove_tree(folder: Path) -> None:
+    """Delete a directory if it exists. If it has a mount point, delete nothing and raise OSError."""
+    if not folder.exists():
+        return
+    if point := mount_in(folder):
+        raise OSError(errno.EBUSY, "a file system is mounted there", str(point))
+    try:
+        shutil.rmtree(folder)
+    except RecursionError:  # a task nested its directories too deeply for Python
+        if subprocess.run(["rm", "-rf", "--", folder], check=False).returncode:
+            raise OSError(f"cannot remove {folder}") from None
+
+
+def sweep_tree(folder: Path) -> None:
+    """Delete as much of a discarded directory as possible, unless it has a mount point."""
+    with suppress(OSError):
+        if not mount_in(folder):
+            shutil.rmtree(folder, ignore_errors=True)
