@@ -39,8 +39,6 @@ from swarmnet.worker.config import Config
 from swarmnet.worker.departure import Departure
 from swarmnet.worker.host_address import AddressWatch
 from swarmnet.worker.metrics import MemberReading
-from swarmnet.worker.network import remote_endpoints
-from swarmnet.worker.network.keys import epoch_pair_keys
 from swarmnet.worker.network.reconciler import Discovery
 from swarmnet.worker.orchestrator.volume_watch import VolumeWatch
 from swarmnet.worker.runtime import Datapath, Runtime, ShowNetworks
@@ -242,22 +240,16 @@ class Membership:
 
     async def tear_down(self, *, comes_back: bool) -> None:
         """Stop the tasks and remove all kernel state. Raise FailedPrecondition if some cannot be removed."""
-        await self._stop_jobs()
-        self.managers.erase()  # again, in case a write was in progress when the identity was erased
-        saved_assignment.erase(self._config.run_dir)
-        await self._runtime.remove_tasks()
-        await self._gossip.leave()
-        await self._gossip.stop()
-        await self._runtime.close()
-        records.erase(self._config.containers, self._config.state_dir)
-        epoch_pair_keys.erase(self._config.epoch_pair_keys)
-        remote_endpoints.erase(self._config.endpoints)
-        for file in (self._config.names, self._config.paths):
-            file.unlink(missing_ok=True)
-        if not comes_back:
-            self._config.retired_epochs.unlink(missing_ok=True)
-            self._config.switched_networks.unlink(missing_ok=True)
         try:
+            try:
+                await self._stop_jobs()
+                saved_assignment.erase(self._config.run_dir)
+                await self._runtime.remove_tasks()
+                await self._gossip.leave()
+            finally:
+                await self._gossip.stop()
+                await self._runtime.close()
+            records.erase(self._config.containers, self._config.state_dir)
             await self._datapath.remove_all(comes_back=comes_back)
         finally:
             await self._datapath.close()

@@ -6,9 +6,9 @@ import asyncio
 import os
 import random
 import secrets
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final, NoReturn
@@ -35,24 +35,24 @@ from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node import address_choice
 from swarmnet.host.node.enrol import Enrolment, enrol, identity_from_take_over
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
-from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.system import own_address
-from swarmnet.worker import public_address, saved_assignment
+from swarmnet.worker import saved_assignment
 from swarmnet.worker.attach import records
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import for_joining, remember, with_current_address
 from swarmnet.worker.locks import lock
 from swarmnet.worker.membership import MakeDatapath, MakeGossip, Membership
+from swarmnet.worker.membership_files import MembershipFiles
 from swarmnet.worker.metrics import Reading
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
-from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors, make_store
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.process.executor import has_ended
 from swarmnet.worker.runtime import Datapath, ShowNetworks
 from swarmnet.worker.session.addresses import KnownManagers
+from swarmnet.worker.threads import run_to_end
 
 log = structlog.get_logger()
 
@@ -61,6 +61,33 @@ _NO_CERTIFICATE: Final = (
     "this worker's certificate is missing, so it has left the swarm and stopped its tasks; "
     "run `swarmnet swarm join` to rejoin"
 )
+
+
+@dataclass(frozen=True, slots=True)
+class _Inactive:
+    """The state outside a swarm. `error` says why the node left one without being asked to."""
+
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class _Active:
+    """The state in a swarm. `watcher` waits for the node's removal or promotion."""
+
+    member: Membership
+    watcher: asyncio.Task[None]
+
+
+@dataclass(frozen=True, slots=True)
+class _Leaving:
+    """The state after a membership has ended, until its tasks, networks and files are gone."""
+
+    node_id: str = ""
+    """The node whose identity is to be erased; empty if the worker started without one."""
+    comes_back: bool = True
+    """If set, the node may return with its ID, as after a promotion, so the records of used keys stay."""
+    then: _Inactive = _Inactive()
+    error: str = ""
 
 
 class Worker:
@@ -80,49 +107,54 @@ class Worker:
         self._make_datapath = make_datapath
         self._make_gossip = make_gossip
         self._rng = rng
-        self._files = IdentityFiles(config.state_dir)
-        self._pair_key = PairKeyFile(config.run_dir, config.state_dir)
-        self._leaving = config.state_dir / "leaving"
-        self._member: Membership | None = None
+        self._files = MembershipFiles(config, KnownManagers(config.state_dir, rng))
+        self._state: _Inactive | _Active | _Leaving = _Inactive()
         self._prepared: Datapath | None = None
         self._image_service: ImageService | None = None
         """Used only outside a swarm."""
         self._offered: SigningRequest | None = None
-        self._pending = False
-        self._error = ""
         self._changing = asyncio.Lock()
-        self._watcher: asyncio.Task[None] | None = None
+        """The lock that every change of `_state` holds."""
         self.show_networks: ShowNetworks = lambda _: None
         self._locks: list[int] = []
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     @property
-    def in_swarm(self) -> bool:
-        return self._member is not None
+    def _member(self) -> Membership | None:
+        return self._state.member if isinstance(self._state, _Active) else None
+
+    @property
+    def _error(self) -> str:
+        return "" if isinstance(self._state, _Active) else self._state.error
 
     async def start(self) -> None:
         """Resume from the state on disk. Raise FailedPrecondition if another worker is using it."""
         self._locks = lock(self.config)
-        identity = await asyncio.to_thread(self._files.load)
-        managers = KnownManagers(self.config.state_dir, self._rng)
-        if identity is None:
-            is_lost = managers.are_saved and not self._leaving.exists()
-            self._error = _NO_CERTIFICATE if is_lost else ""
+        async with self._changing:
+            if (identity := await asyncio.to_thread(self._files.load)) is not None:
+                managers = KnownManagers(self.config.state_dir, self._rng)
+                managers.load()
+                await asyncio.to_thread(remember, self.config)
+                await self._activate(self.config, identity, managers)
+                return
             self.show_networks(())
-            await self._clean_up()
-            await self._prepare()
-            return
-        managers.load()
-        await asyncio.to_thread(remember, self.config)
-        await self._activate(identity, managers)
+            if self._files.lack_certificate:
+                self._state = _Leaving(then=_Inactive(_NO_CERTIFICATE))
+            elif self._files.are_leftovers or _has_entries(self.config.run_dir / "netns"):
+                self._state = _Leaving()
+            else:
+                self._erase_assignment()
+                await self._prepare()
+            with suppress(FailedPrecondition):  # `info` reports it
+                await self._finish_leaving()
 
     async def stop(self) -> None:
         """Shut down, leaving tasks running and traffic flowing."""
         async with self._changing:
-            await self._stop_watching()
-            if self._member is not None:
-                await self._member.stop()
-                self._member = None
+            if isinstance(state := self._state, _Active):
+                await cancel_and_wait(state.watcher)
+                await state.member.stop()
+                self._state = _Inactive()
             if self._image_service is not None:
                 await self._image_service.close()
             await self._unprepare()
@@ -142,7 +174,7 @@ class Worker:
     def info(self) -> local.LocalInfo:
         info = local.LocalInfo(
             role=types.ROLE_WORKER,
-            state=self._state(),
+            state=self._state_name(),
             error=self._error,
             version=version("swarmnet"),
             advertised=self.config.advertise,
@@ -158,7 +190,7 @@ class Worker:
             info.esp_offload = member.esp_offload
             info.cluster_version = member.cluster_version
             info.data_path_port, info.has_lanes = member.data_path_port, member.has_lanes
-            info.error = self._error or member.last_error
+            info.error = member.last_error
             info.refused.update(member.refused())
             statuses = member.executor.statuses().values()
             info.running_tasks = sum(1 for s in statuses if s.state and not has_ended(s))
@@ -179,18 +211,21 @@ class Worker:
         async with self._changing:
             self._check_not_in_swarm()
             token = parse_token(request.token)
-            self._pending, self._error = True, ""
-            try:
-                asked = ca_pb2.IssueCertificateRequest(hostname=self.config.hostname, role=types.ROLE_WORKER)
-                enrolment = await enrol(token, await self._join_addresses(request.addresses), asked)
-                if not request.keep_address:
-                    self.config = await for_joining(self.config, request.addresses, enrolment.managers)
-                member = await self._join(enrolment, request.addresses)
-            finally:
-                self._pending = False
+            await self._make_vacant()
+            asked = ca_pb2.IssueCertificateRequest(hostname=self.config.hostname, role=types.ROLE_WORKER)
+            enrolment = await enrol(token, await self._join_addresses(request.addresses), asked)
+            config = self.config
+            if not request.keep_address:
+                config = await for_joining(config, request.addresses, enrolment.managers)
+            member = await run_to_end(self._join(config, enrolment, request.addresses))
         with suppress(TimeoutError):
             async with asyncio.timeout(JOIN_TIMEOUT_S):
                 await member.session.decided.wait()
+        if member is not self._member:
+            raise FailedPrecondition(
+                "this node left the swarm or was removed while it was joining",
+                hint="Run `swarmnet info` to see its state.",
+            )
         if not member.session.established.is_set():
             raise _not_accepted(member)
         return local.JoinResponse(node_id=member.identity.node_id, cluster_id=member.identity.cluster_id)
@@ -226,17 +261,21 @@ class Worker:
         async with self._changing:
             self._check_not_in_swarm()
             identity = identity_from_take_over(request, self._offered, WORKER)
+            await self._make_vacant()
             if address_choice.load(self.config.state_dir) is not None:  # it was a worker before
-                self.config = with_current_address(self.config)
+                config = with_current_address(self.config)
             else:
                 own = (await self._local_manager()).advertised
-                self.config = await for_joining(self.config, [own] if own else [], request.manager_addresses)
-            self._offered = None
-            await self._join(Enrolment(identity, tuple(request.manager_addresses)))
-            self._error = ""
+                config = await for_joining(self.config, [own] if own else [], request.manager_addresses)
+            await run_to_end(self._join(config, Enrolment(identity, tuple(request.manager_addresses))))
+
+    async def _make_vacant(self) -> None:
+        """Finish an earlier leave. Raise FailedPrecondition if that fails, or the disk holds an identity."""
+        await run_to_end(self._finish_leaving())
+        await asyncio.to_thread(self._files.check_vacant)
 
     def _check_not_in_swarm(self) -> None:
-        if self.in_swarm:
+        if isinstance(self._state, _Active):
             raise FailedPrecondition(
                 "This node is already part of a swarm. Use `swarmnet swarm leave` to leave this swarm "
                 "and join another one."
@@ -301,29 +340,48 @@ class Worker:
         """List, load or remove images in this host's image store, in a swarm or not."""
         if self._member is not None:
             return await self._member.executor.image_service.manage(question)
+        if isinstance(self._state, _Leaving) and question != ImagesQuestion():
+            raise FailedPrecondition(
+                "cannot change images: this node is leaving its swarm, and tasks may still use them",
+                hint="Run `swarmnet swarm leave --worker` to finish leaving, then try again.",
+            )
         if self._image_service is None:
             self._image_service = ImageService(make_store(self.config), _ignore_image_change)
         return await self._image_service.manage(question)
 
     async def leave(self) -> None:
-        """Leave the swarm, removing this node's tasks, keys and kernel state before returning."""
+        """Leave the swarm, removing this node's tasks, keys and kernel state before returning.
+
+        After a failure, another call or a restart removes the rest.
+        """
         async with self._changing:
-            if (member := self._member) is None:
-                raise FailedPrecondition(
-                    "This node is not part of a swarm", hint="There is nothing to leave: see `swarmnet info`."
-                )
-            await self._stop_watching()
-            await member.announce_leave()
-            await self._leave_swarm(member)
-            self._error = ""
+            match self._state:
+                case _Inactive():
+                    await asyncio.to_thread(self._files.check_vacant)
+                    raise FailedPrecondition(
+                        "This node is not part of a swarm",
+                        hint="There is nothing to leave: see `swarmnet info`.",
+                    )
+                case _Leaving():
+                    await self._finish_leaving()
+                case _Active(member, watcher):
+                    with _writing_state("leave"):  # first, because the announcement cannot be undone
+                        await asyncio.to_thread(self._files.mark)
+                    await cancel_and_wait(watcher)
+                    try:
+                        await member.announce_leave()
+                    finally:
+                        await self._leave_swarm(member, _Inactive(), comes_back=False)
             log.info("left the swarm")
 
-    def _state(self) -> str:
-        if self._member is None:
-            return "pending" if self._pending else ("error" if self._error else "inactive")
-        return "active" if self._member.session.established.is_set() else "pending"
+    def _state_name(self) -> str:
+        if isinstance(self._state, _Active):
+            return "active" if self._state.member.session.established.is_set() else "pending"
+        if self._changing.locked():
+            return "pending"
+        return "error" if self._state.error else "inactive"
 
-    async def _join(self, enrolment: Enrolment, given: Sequence[str] = ()) -> Membership:
+    async def _join(self, config: Config, enrolment: Enrolment, given: Sequence[str] = ()) -> Membership:
         managers = KnownManagers(self.config.state_dir, self._rng)
         managers.replace_addresses(enrolment.managers)
         # A manager that was joined by a private address may advertise a public one, which a firewall blocks.
@@ -331,27 +389,40 @@ class Worker:
         hosts -= set(map(hostport.host_of, enrolment.managers))
         ports = {hostport.split(each, 0)[1] for each in enrolment.managers}
         managers.remember(sorted(hostport.join(host, port) for host in hosts for port in ports))
-        await asyncio.to_thread(managers.save)
-        await asyncio.to_thread(remember, self.config)
-        # Saved last, so that a worker with an identity always knows its managers.
-        await asyncio.to_thread(self._files.save, enrolment.identity)
+        self._files.check_vacant()  # again, because the managers may have taken long
+        with _writing_state("join"):
+            await asyncio.to_thread(self._files.mark)
+        was_worker = address_choice.load(config.state_dir) is not None
         try:
-            return await self._activate(enrolment.identity, managers)
-        except OSError as error:
-            self._forget_identity(managers)
+            with _writing_state("join"):
+                await asyncio.to_thread(self._files.save, config, enrolment.identity, managers)
+            return await self._activate(config, enrolment.identity, managers)
+        except Exception as error:
+            await self._undo_join(enrolment.identity, was_worker=was_worker)
+            if not isinstance(error, OSError):
+                raise
             raise FailedPrecondition(
                 f"this host cannot be a worker: {error}", hint="Run `swarmnet doctor` to see what is missing."
             ) from error
-        except BaseException:
-            self._forget_identity(managers)
-            raise
 
-    async def _activate(self, identity: Identity, managers: KnownManagers) -> Membership:
-        pair_key = await asyncio.to_thread(self._pair_key.load)
-        datapath = self._prepared or self._make_datapath(self.config)
+    async def _undo_join(self, identity: Identity, *, was_worker: bool) -> None:
+        """Erase the files of a failed join. If that fails too, `info` reports it."""
+        with suppress(FailedPrecondition), self._leaving(_Leaving(identity.node_id)):
+            await asyncio.to_thread(self._files.erase, comes_back=True)
+            if was_worker:
+                await asyncio.to_thread(remember, self.config)
+            else:
+                address_choice.erase(self.config.state_dir)
+            if self._prepared is None:
+                await self._prepare()
+
+    async def _activate(self, config: Config, identity: Identity, managers: KnownManagers) -> Membership:
+        await asyncio.to_thread(self._files.unmark)
+        pair_key = await asyncio.to_thread(self._files.pair_key.load)
+        datapath = self._prepared or self._make_datapath(config)
         self._prepared = None
         member = Membership(
-            self.config,
+            config,
             identity,
             managers,
             datapath,
@@ -363,10 +434,10 @@ class Worker:
         try:
             await member.start()
         except BaseException:
-            await datapath.close()
+            await member.stop()
             raise
-        self._member = member
-        self._watcher = asyncio.create_task(self._watch(member))
+        self.config, self._offered = config, None
+        self._state = _Active(member, asyncio.create_task(self._watch(member)))
         return member
 
     async def _watch(self, member: Membership) -> None:
@@ -374,36 +445,58 @@ class Worker:
         try:
             removed = await member.ended
             log.warning("no longer a worker of the swarm", reason=removed.reason)
+            why = f"removed from the swarm: {removed.reason}; run `swarmnet swarm join` to rejoin"
+            then = _Inactive("" if removed.promoted else why)
             async with self._changing:
-                self._watcher = None
-                await self._leave_swarm(member, comes_back=removed.promoted)
-                rejoin = "run `swarmnet swarm join` to rejoin"
-                self._error = (
-                    "" if removed.promoted else f"removed from the swarm: {removed.reason}; {rejoin}"
-                )
+                await self._leave_swarm(member, then, comes_back=removed.promoted)
         except Exception as error:
             if not self.failed.done():
                 self.failed.set_exception(error)
 
-    async def _leave_swarm(self, member: Membership, *, comes_back: bool = False) -> None:
-        """Erase this node's identity, then its tasks and networks; a restart after a crash finishes the rest.
+    async def _leave_swarm(self, member: Membership, then: _Inactive, *, comes_back: bool) -> None:
+        """Erase this node's identity, then its tasks and networks, once the managers have let it go."""
+        with self._leaving(_Leaving(member.identity.node_id, comes_back, then)):
+            self.config = replace(member.config, provisional=False)
+            try:
+                await asyncio.to_thread(self._files.erase_identity)
+            finally:  # a broken disk must not keep tasks running that the managers are replacing
+                await member.tear_down(comes_back=comes_back)
+            self.show_networks(())
+            await asyncio.to_thread(self._files.erase, comes_back=comes_back)
 
-        `comes_back` keeps the records of used keys, for a promoted node that may become a worker again.
-        """
-        self._leaving.touch()
-        await asyncio.to_thread(self._forget_identity, member.managers)
-        self._member, self.config = None, replace(member.config, provisional=False)
-        await member.tear_down(comes_back=comes_back)
-        self.show_networks(())
-        if not comes_back:
-            address_choice.erase(self.config.state_dir)
-            public_address.erase(self.config.state_dir)
-        self._leaving.unlink()
+    async def _finish_leaving(self) -> None:
+        """Remove the rest of an ended membership, if any. Raise FailedPrecondition if some remains."""
+        if not isinstance(state := self._state, _Leaving):
+            return
+        await asyncio.to_thread(self._files.check_vacant, except_for=state.node_id)
+        with self._leaving(state):
+            if state.node_id:
+                await asyncio.to_thread(self._files.erase_identity)
+            await self._remove_tasks_and_networks(comes_back=state.comes_back)
+            self.show_networks(())
+            if self._files.are_leftovers:
+                await asyncio.to_thread(self._files.erase, comes_back=state.comes_back)
+            await self._prepare()
 
-    def _forget_identity(self, managers: KnownManagers) -> None:
-        self._files.erase()
-        self._pair_key.erase()
-        managers.erase()
+    @contextmanager
+    def _leaving(self, state: _Leaving) -> Iterator[None]:
+        """Stay in `state` unless the block succeeds. Record its failure, and raise FailedPrecondition."""
+        self._state = state
+        try:
+            yield
+        except Exception as error:
+            is_expected = isinstance(error, SwarmnetError | OSError)
+            log.warning("failed to finish leaving the swarm", error=str(error), exc_info=not is_expected)
+            failure = FailedPrecondition(
+                "this node has not finished leaving its swarm: "
+                + (str(error) if is_expected else "internal error in the worker: see its log"),
+                hint="Fix that, then run `swarmnet swarm leave --worker`. Named volumes and images stay.",
+            )
+            self._state = replace(
+                state, error=". ".join(each.rstrip(".") for each in str(failure).splitlines())
+            )
+            raise failure from error
+        self._state = state.then
 
     async def _prepare(self) -> None:
         """Do the slow parts of joining in advance: probe the kernel and install the firewall rules."""
@@ -425,36 +518,43 @@ class Worker:
         datapath, self._prepared = self._prepared, None
         if datapath is not None:
             try:
-                await datapath.remove_all()
+                await datapath.remove_all(
+                    comes_back=True
+                )  # the node may be a manager now, so keep the ledger
             finally:
                 await datapath.close()
 
-    async def _clean_up(self) -> None:
-        """Remove any tasks and kernel state that an earlier membership left behind."""
+    def _erase_assignment(self) -> None:
         records.erase(self.config.containers, self.config.state_dir)
         saved_assignment.erase(self.config.run_dir)
-        if not (self._error or self._leaving.exists() or _has_entries(self.config.run_dir / "netns")):
-            return
+
+    async def _remove_tasks_and_networks(self, *, comes_back: bool) -> None:
+        """Remove any tasks and kernel state that an earlier membership left behind."""
+        self._erase_assignment()
         executor = make_executors(self.config, lambda: None)
-        await executor.adopt()
-        await executor.forget_all()
-        await executor.close()
-        datapath = self._make_datapath(self.config)
+        try:
+            await executor.adopt()
+            await executor.forget_all()
+        finally:
+            await executor.close()
+        datapath, self._prepared = self._prepared or self._make_datapath(self.config), None
         try:
             await datapath.start()
-            # it may have left to become a manager, so keep the ledger
-            await datapath.remove_all(comes_back=True)
-            self._leaving.unlink(missing_ok=True)
-        except (SwarmnetError, OSError) as error:
-            self._error = str(error)
-            log.warning("failed to remove leftover kernel state", error=str(error))
+            await datapath.remove_all(comes_back=comes_back)
         finally:
             await datapath.close()
 
-    async def _stop_watching(self) -> None:
-        if self._watcher is not None:
-            await cancel_and_wait(self._watcher)
-            self._watcher = None
+
+@contextmanager
+def _writing_state(verb: str) -> Iterator[None]:
+    """Convert a disk's error into the refusal of a join or a leave."""
+    try:
+        yield
+    except OSError as error:
+        raise FailedPrecondition(
+            f"cannot {verb} the swarm: cannot write the worker's state: {error}",
+            hint="Make the state directory writable or free some space there, then try again.",
+        ) from error
 
 
 def _not_accepted(member: Membership) -> SwarmnetError:

@@ -243,9 +243,13 @@ class StoreModeWorker:
         if identity is not None or await _is_in_swarm(self._config.manager_socket):
             raise swarm_in_use()
         store, datapath = open_store(self._address), self._make_datapath(self._config)
-        self._member = StoreModeMember(self._config, self._address, store, datapath)
-        self.failed = self._member.failed
-        await self._member.start()
+        member = StoreModeMember(self._config, self._address, store, datapath)
+        try:
+            await member.start()
+        except BaseException:
+            await member.stop()
+            raise
+        self._member, self.failed = member, member.failed
 
     async def stop(self) -> None:
         """Shut down, leaving tasks running and traffic flowing."""
