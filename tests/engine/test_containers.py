@@ -179,6 +179,15 @@ async def test_a_named_volume_outlives_its_task(bench: Bench) -> None:
     assert await bench.containers.volumes() == []
 
 
+async def test_volumes_of_other_programs_are_reported_if_they_are_named_and_on_disk(bench: Bench) -> None:
+    before = await bench.containers.volume_names()
+    kinds = ["by-hand"], [], ["--opt=type=tmpfs", "--opt=device=tmpfs", "in-memory"]
+    made = [bench.engine.docker("volume", "create", *each).strip() for each in kinds]
+    after = await bench.containers.volume_names()
+    bench.engine.docker("volume", "rm", *made)
+    assert set(after) - set(before) == {"by-hand"}
+
+
 async def test_private_image_needs_registry_auth(bench: Bench) -> None:
     with registry.running(bench.engine.popen):
         bench.start("true", image=registry.IMAGE)

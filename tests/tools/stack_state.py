@@ -16,6 +16,7 @@ from tests.unit.local_raft import edit, set_version
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
+from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.store import Store
 
 OBJECTS: Final = (types.Service, types.Network, types.Secret, types.Config)
@@ -81,6 +82,7 @@ def connect(fake: FakeSwarm, swarm: Store) -> None:
     api = make_api(swarm, FakeManagers({HERE: True, "node-m2": False}))
 
     def answer(name: str, request: Message) -> Message:
+        set_caller(Caller("", CallerRole.CLIENT))
         return asyncio.run(getattr(api, name)(request, NO_CONTEXT))  # type: ignore[no-any-return]
 
     fake.answers |= {each.name: [partial(answer, each.name)] for each in METHODS.values()}

@@ -13,6 +13,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.api.v1.volumes_pb2 import NodeVolumes, VolumesQuestion
 from swarmnet.core.limits import NODE_DESCRIPTION_BYTES
 from swarmnet.core.orchestrator.mounts import local_volumes
@@ -95,9 +96,10 @@ class VolumeWatch:
     async def _scan(self, removed: str = "") -> None:
         async with self._scanning:
             started, known = self._started(), [each for each in self._records if each.name != removed]
+            used = {each.name for each in known}.union(*(local_volumes(task.spec) for task, _ in started))
             found = set[records.Key]()
             for docker in False, True:
-                if (names := await self._executors.volume_names(docker=docker)) is None:
+                if (names := await self._executors.volume_names(used, docker=docker)) is None:
                     names = [each.name for each in known if each.docker == docker]  # silence is no removal
                 found.update(records.Key(name, docker) for name in names)
             before, self._records = self._records, records.updated(known, found, started)
@@ -107,5 +109,14 @@ class VolumeWatch:
 
     def _started(self) -> list[tuple[types.Task, bool]]:
         statuses, containers = self._executors.statuses(), self._executors.container_ids()
-        started = (each for each in self._tasks if is_wanted(each) and each.meta.id in statuses)
+        started = (
+            each for each in self._tasks if is_wanted(each) and _has_started(statuses.get(each.meta.id))
+        )
         return [(each, each.meta.id in containers) for each in started]
+
+
+def _has_started(status: TaskStatus | None) -> bool:
+    if status is None:
+        return False
+    has_run = types.TASK_STATE_RUNNING <= status.state != types.TASK_STATE_REJECTED
+    return has_run or status.reason == types.TASK_REASON_STARTING

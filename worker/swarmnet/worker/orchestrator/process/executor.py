@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -245,8 +245,8 @@ class Executor:
         """Return the named volumes."""
         return await self._threads.run(self._volumes.list)
 
-    async def volume_names(self) -> list[str] | None:
-        return await self._threads.run(self._volumes.names)
+    async def volume_names(self, used: Collection[str]) -> list[str] | None:
+        return await self._threads.run(self._volumes.names, used)
 
     async def remove_volume(self, name: str) -> bool:
         """Remove a named volume and report whether it existed. Raise InUse if a live task uses it."""

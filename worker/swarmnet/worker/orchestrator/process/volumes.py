@@ -6,7 +6,7 @@ import json
 import os
 import secrets
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from threading import Lock
@@ -33,10 +33,14 @@ class NamedVolumes:
         self.folder = folder
         self._lock = Lock()
 
-    def names(self) -> list[str] | None:
-        """Return the volumes' names, or None if the disk cannot be read."""
+    def names(self, used: Collection[str]) -> list[str] | None:
+        """Return the names of the volumes that were `used` or have files, or None if the disk is unreadable.
+
+        A rejected task leaves an empty volume, which must not draw its successors to this node.
+        """
         try:
-            return [each.name for each in self.folder.iterdir() if not each.name.startswith(".")]
+            named = (each for each in self.folder.iterdir() if not each.name.startswith("."))
+            return [each.name for each in named if each.name in used or _has_files(each)]
         except OSError as error:
             return [] if isinstance(error, FileNotFoundError) else None
 
@@ -98,6 +102,12 @@ class NamedVolumes:
         """Delete the files of removed volumes. This blocks, and is safe to call concurrently."""
         for each in self.folder.glob(f"{_REMOVED}*"):
             sweep_tree(each)
+
+
+def _has_files(volume: Path) -> bool:
+    with suppress(FileNotFoundError, NotADirectoryError), os.scandir(volume) as entries:
+        return any(entries)
+    return False
 
 
 def prepare(volume: Path, source: merged.Entry, user: tuple[int, int], *, durable: bool) -> None:
