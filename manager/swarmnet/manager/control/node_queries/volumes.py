@@ -56,10 +56,11 @@ class VolumeHandlers(HandlerGroup):
                 hint="Run `swarmnet volume ls` to list volumes.",
             )
         if len(volumes) > 1:
-            raise InvalidArgument(
-                f"{len(volumes)} volumes are named {request.ref}",
-                hint=f"Select a node, such as --node {volumes[0].hostname}.",
-            )
+            hint = f"Select a node, such as --node {volumes[0].hostname}."
+            if len({each.node_id for each in volumes}) == 1:
+                paths = " and ".join(each.mountpoint for each in volumes)
+                hint = f"Containers and processes have one each on {volumes[0].hostname}: {paths}."
+            raise InvalidArgument(f"{len(volumes)} volumes are named {request.ref}", hint=hint)
         return volumes[0]
 
     async def RemoveVolume(self, request: control.VolumeRequest, context: object) -> control.RemoveResponse:

@@ -47,6 +47,11 @@ def _uses_home(task: types.Task) -> bool:
     )
 
 
+def _occupies(task: types.Task) -> bool:
+    """Report whether a task holds its volumes. A global slot has no home to hold them between its tasks."""
+    return is_on_node(task) or (not task.slot and is_wanted(task) and not is_job(task.spec))
+
+
 class Homes:
     """The slots' homes, updated while a command is applied."""
 
@@ -122,18 +127,19 @@ class Homes:
         if new is not None and new.spec.mounts:
             if _uses_home(new) and new.service_id in self._services:
                 self._follow(old, new)
-            if is_on_node(new) and new.meta.id not in self._alive:
+            if _occupies(new) and new.meta.id not in self._alive:
                 self._alive[new.meta.id] = names = tuple(volumes_on(new, self._node(new.node_id)))
                 for name in names:
                     self._mounting.setdefault(name, {})[new.meta.id] = None
-        if old is not None and (new is None or is_ended(new)):
+        if old is not None and old.meta.id in self._alive and (new is None or not _occupies(new)):
             self._heirs.discard(old.meta.id)
-            for name in self._alive.pop(old.meta.id, ()):
+            for name in self._alive.pop(old.meta.id):
                 del self._mounting[name][old.meta.id]
                 if not self._mounting[name]:
                     del self._mounting[name]
         if old is not None and new is None:
             self._ended.pop(old.meta.id, None)
+            self._heirs.discard(old.meta.id)
 
     def _follow(self, old: types.Task | None, new: types.Task) -> None:
         id_, known, has_run = new.meta.id, self._known(new), new.HasField("started_at")
