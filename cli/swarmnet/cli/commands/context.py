@@ -183,9 +183,9 @@ def rm(session: Session, contexts: tuple[str, ...], force: bool) -> None:
         in_use = name != DEFAULT and name == session.contexts.current()
         if in_use and not force:
             raise InUse(f"context {name!r} is in use", hint="Switch to another context, or use --force.")
-        session.contexts.remove(name)
-        if in_use:
+        if in_use:  # first, because this write may fail
             session.contexts.use(DEFAULT)
+        session.contexts.remove(name)
         return name
 
     act_on_each(contexts, remove)

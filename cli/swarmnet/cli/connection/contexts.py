@@ -12,9 +12,11 @@ import os
 import re
 import shlex
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from swarmnet.cli.connection.endpoint import Credentials, credentials_in
+from swarmnet.cli.connection.file_sets import replace_together
 from swarmnet.core.errors import AlreadyExists, InvalidArgument, NotFound
 from swarmnet.host.system.private_files import write_private
 
@@ -78,11 +80,17 @@ class Contexts:
                 f"context {context.name!r} already exists", hint="Use `swarmnet context update` to change it."
             )
         contents = _contents(context.credentials, credentials_in(folder))
-        os.makedirs(folder, mode=0o700, exist_ok=True)
-        for path, content in contents.items():
-            write_private(path, content)
         stored = {"Host": context.host, "Description": context.description}
-        write_private(f"{folder}/context.json", json.dumps(stored).encode())
+        try:
+            os.makedirs(folder, mode=0o700, exist_ok=True)
+            replace_together({**contents, f"{folder}/context.json": json.dumps(stored).encode()})
+        except OSError as error:
+            with suppress(OSError):
+                os.rmdir(folder)  # an empty one would keep the name taken
+            raise InvalidArgument(
+                f"cannot write the context {context.name!r} to {folder}: {error.strerror}",
+                hint="Nothing was changed. Check the directory's permissions and free space.",
+            ) from None
 
     def remove(self, name: str) -> None:
         """Delete a context. Raise NotFound if it does not exist."""

@@ -9,26 +9,31 @@ from typing import TYPE_CHECKING
 from cryptography import x509
 
 from swarmnet.cli.connection.endpoint import Credentials, credentials_in
+from swarmnet.cli.connection.file_sets import replace_together
 from swarmnet.cli.output.printing import echo
 from swarmnet.client import renewal
 from swarmnet.client.identity import Identity
 from swarmnet.client.lockout import READER_ROLE, role_of
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.system.private_files import write_private
 
 if TYPE_CHECKING:
     from swarmnet.api.v1.ca_pb2 import IssueCertificateResponse
 
 
 def save(folder: str, key: SecretBytes, certificate_pem: str, root_pem: str) -> Credentials:
-    """Write the root, certificate and key with mode 0600. Raise InvalidArgument if that fails."""
+    """Write the root, certificate and key with mode 0600. On failure, raise InvalidArgument and keep the
+    previous files."""
     files = credentials_in(folder)
     try:
         os.makedirs(folder, mode=0o700, exist_ok=True)
-        write_private(files.root, root_pem.encode())
-        write_private(files.certificate, certificate_pem.encode())
-        write_private(files.key, key.reveal())
+        replace_together(
+            {
+                files.root: root_pem.encode(),
+                files.certificate: certificate_pem.encode(),
+                files.key: key.reveal(),
+            }
+        )
     except OSError as error:
         raise InvalidArgument(
             f"cannot write credentials to {folder}: {error.strerror}",

@@ -89,8 +89,7 @@ def create(session: Session, folder: str, name: str, read_only: bool, stacks: tu
         csr.pem.decode(), another=True, name=name, read_only=read_only or bool(stack), update_images=stack
     )
     if answer.update_images != stack:
-        with suppress(SwarmnetError):  # this only frees the name: nobody has the client's key
-            session.manager.RemoveClient(control_pb2.GetRequest(ref=answer.node_id))
+        _free_name(session, answer.node_id)
         raise FailedPrecondition(
             "the leader runs a release before 0.6.0, which does not support --update-images",
             hint="Upgrade all managers first. No file was written.",
@@ -101,7 +100,11 @@ def create(session: Session, folder: str, name: str, read_only: bool, stacks: tu
             hint="Upgrade all managers first. No file was written.",
         )
     folder = os.path.abspath(os.path.expanduser(folder))
-    files = save(folder, csr.key, answer.certificate_pem, answer.root_certificate_pem)
+    try:
+        files = save(folder, csr.key, answer.certificate_pem, answer.root_certificate_pem)
+    except InvalidArgument:
+        _free_name(session, answer.node_id)
+        raise
     echo(
         f"export SWARMNET_HOST={shlex.quote(','.join(answer.manager_addresses))}\n"
         f"export SWARMNET_CACERT={shlex.quote(files.root)}\n"
@@ -112,6 +115,12 @@ def create(session: Session, folder: str, name: str, read_only: bool, stacks: tu
     )
     for warning in warnings:
         echo(f"Warning: {warning}", err=True)
+
+
+def _free_name(session: Session, client_id: str) -> None:
+    """Remove a new client whose key was not saved, so that the command can be repeated."""
+    with suppress(SwarmnetError):
+        session.manager.RemoveClient(control_pb2.GetRequest(ref=client_id))
 
 
 def _stack_warnings(session: Session, stack: str) -> Iterator[str]:
