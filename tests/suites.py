@@ -109,6 +109,7 @@ _NIGHTLY_SIM: Final = " ".join(
     (
         # The other rotation simulations, and the model of check-extended
         "sim/test_rotation_sim.py::test_rotation_survives_a_fault_at_any_step",
+        "unit/manager/test_transition_faults.py",  # test_daemon.py beside it
         # These check a checker and a generator, not the product.
         "chaos/test_linearizability.py::test_a_lost_write_is_found_in_a_long_history",
         "unit/core/network/test_vectors.py::test_generator_script_reproduces_the_vector_file",

@@ -1,14 +1,20 @@
-"""The swarmnet-manager daemon: its state outside and inside a swarm, and the transitions between them."""
+"""The swarmnet-manager daemon: the transitions between its states (daemon_state.py).
+
+Transitions run one at a time, and enter their target state last. If one fails after it has stopped or written
+something, the state directory decides the state, as it does after a kill.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import fcntl
 import os
-from collections.abc import Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
+from functools import wraps
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 import grpc.aio
 import structlog
@@ -17,30 +23,27 @@ from swarmnet.api.v1 import local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.backup import unseal
 from swarmnet.core.compat import wording
-from swarmnet.core.compat.version import CURRENT, cluster_version, describe_node, nodes_below
 from swarmnet.core.errors import (
     BadUnlockKey,
     Cause,
     FailedPrecondition,
+    Internal,
     InvalidArgument,
-    NotAManager,
-    SwarmLocked,
     SwarmnetError,
     Unauthenticated,
 )
-from swarmnet.core.identity.certificates import has_valid_root, validity_problem
+from swarmnet.core.identity.certificates import has_valid_root
 from swarmnet.core.identity.tokens import parse_token
 from swarmnet.core.network.kvstore.exclusion import store_in_use
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
-from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.aio.cancellation import cancel_and_wait, discard_exception
 from swarmnet.host.aio.ticks import until_tick_s
 from swarmnet.host.daemon.metrics import MetricsServer
 from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.enrol import identity_from_take_over
-from swarmnet.host.node.identity import MANAGER, Identity, SigningRequest, make_request
+from swarmnet.host.node.identity import MANAGER, Identity, make_request
 from swarmnet.manager.active import ActiveManager
-from swarmnet.manager.ca.authority import Subject
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.tokens import token_of
@@ -59,6 +62,21 @@ from swarmnet.manager.cluster.recovery import (
     unencrypted_networks,
 )
 from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
+from swarmnet.manager.daemon_state import (
+    SEE_INFO,
+    Active,
+    DaemonState,
+    Demoted,
+    Entering,
+    Inactive,
+    Locked,
+    Promoting,
+    Stopped,
+    Unusable,
+    check_usable,
+    describe,
+    manager_of,
+)
 from swarmnet.manager.metrics import Reading
 from swarmnet.manager.raft.storage import directory
 from swarmnet.manager.server.forward import Swarm
@@ -75,26 +93,41 @@ log = structlog.get_logger()
 _CLOCK_CHECK_S: Final = 2.0
 _REISSUE_RETRY_S: Final = 30.0
 
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+def _command(
+    method: Callable[Concatenate[Daemon, _P], Coroutine[Any, Any, _T]],
+) -> Callable[Concatenate[Daemon, _P], Coroutine[Any, Any, _T]]:
+    """Make a method run alone and to its end, although gRPC cancels a call whose client has gone."""
+
+    @wraps(method)
+    async def run(self: Daemon, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        await self._changing.acquire()
+        task = self._last_command = asyncio.create_task(method(self, *args, **kwargs))
+        task.add_done_callback(lambda _: self._changing.release())
+        task.add_done_callback(discard_exception)
+        try:
+            return await asyncio.shield(task)
+        except OSError as error:
+            raise _explain(error, self.settings) from error
+
+    return run
+
 
 class Daemon:
-    """The manager process. Operations such as init, join and leave run one at a time, and each is atomic."""
+    """The manager process. The future `failed` gets an exception if the process must exit."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._files = ManagerFiles(settings.state_dir)
         self._change = RoleChangeFile(settings.state_dir)
-        self._active: ActiveManager | None = None
-        self._credentials: Identity | None = None
-        """The node's identity during a promotion or demotion, while no ActiveManager runs."""
-        self._signing_request: SigningRequest | None = None
+        self._state: DaemonState = Inactive()
         self._background: asyncio.Task[None] | None = None
+        self._last_command: asyncio.Task[Any] | None = None  # the event loop holds tasks only weakly
         self._clock_watch: asyncio.Task[None] | None = None
-        self._reissuing = asyncio.Lock()
-        self._state = "inactive"
-        self._error = ""
-        self._unusable: FailedPrecondition | None = None
         self._attempts = Attempts()
-        self._locked_listener = LockedListener(settings.raft_listener)
         self._changing = asyncio.Lock()
         self._pipelines = Pipelines()
         self._socket: grpc.aio.Server | None = None
@@ -107,71 +140,26 @@ class Daemon:
         if self._settings.metrics:
             self._metrics.start(self._settings.metrics)
         await asyncio.to_thread(self._files.clean_up_after_crash)
-        if self._files.lock.needs_unlock_key:
-            self._state = "locked"
-            await self._locked_listener.open()
-        else:
-            await self._resume()
+        self._enter(await self._resume())
         self._socket = await make_socket_server(self._settings.socket, self._swarm, self._pipelines)
         local_pb2_grpc.add_LocalServicer_to_server(LocalService(self), self._socket)
         await self._socket.start()
         self._clock_watch = asyncio.create_task(self._keep_certificate_valid())
         self._clock_watch.add_done_callback(self._propagate_failure)
-        log.info("manager started", state=self._state, socket=str(self._settings.socket))
+        log.info("manager started", state=self._state.name, socket=str(self._settings.socket))
 
-    async def _resume(self) -> None:
-        """Rejoin the swarm recorded in the unlocked state directory.
-
-        If the directory is unusable, enter the error state and leave it untouched for the operator.
-        """
-        self._state, self._unusable = "inactive", None
-        try:
-            credentials = await asyncio.to_thread(
-                own_identity, self._settings, self._files, datetime.now(UTC)
-            )
-        except FailedPrecondition as error:
-            self._state, self._error, self._unusable = "error", str(error), error
-            log.error("the state directory cannot be used", error=error.message, hint=error.hint)  # noqa: TRY400
-            return
-        if credentials is None:
-            return
-        if (change := self._change.load()) is not None:
-            self._continue_role_change(change, credentials)
-        else:
-            active = ActiveManager(self._settings, self._files, credentials)
-            if credentials != await asyncio.to_thread(stored_identity, self._files):
-                active.adopt(credentials, temporary=True)
-            await active.start()
-            self._enter(active)
-
-    async def _keep_certificate_valid(self) -> None:
-        """Replace the certificate whenever it is not valid, as after the clock was set. Never returns."""
-        while True:
-            await asyncio.sleep(until_tick_s(_CLOCK_CHECK_S))
-            if self._needs_certificate():
-                async with self._changing, self._reissuing:
-                    if self._active is not None and self._needs_certificate():
-                        await self._replace_certificate(self._active)
-                if self._needs_certificate():
-                    await asyncio.sleep(_REISSUE_RETRY_S)
-
-    def _needs_certificate(self) -> bool:
-        if self._active is None:
-            return False
-        identity, now = self._active.credentials, datetime.now(UTC)
-        return not identity.is_valid(now) and has_valid_root(identity.root_pem, now)
-
-    async def _replace_certificate(self, active: ActiveManager) -> None:
-        stored, now = await asyncio.to_thread(stored_identity, self._files), datetime.now(UTC)
-        if stored is not None and stored.is_valid(now):
-            active.adopt(stored, temporary=False)
-        elif active.peers.leader_id() and active.store.state.cluster() is not None:
-            active.adopt(temporary_identity(active.store.state, active.credentials, now), temporary=True)
-        else:  # Raft applies its journal only under a leader, so the root key must be read from the disk
-            self._active = None
-            await self._end_background()
-            await active.stop()
-            await self._resume()
+    async def stop(self) -> None:
+        if self._socket is not None:
+            await self._pipelines.end(STOP_GRACE_S)
+            await self._socket.stop(STOP_GRACE_S)
+            self._settings.socket.unlink(missing_ok=True)
+        async with self._changing:
+            if self._clock_watch is not None:
+                await cancel_and_wait(self._clock_watch)
+            await self._halt()
+        await self._metrics.stop()
+        os.close(self._lock)
+        log.info("manager stopped")
 
     @property
     def settings(self) -> Settings:
@@ -181,122 +169,182 @@ class Daemon:
     def move(self, settings: Settings) -> None:
         """Advertise this host's new address."""
         self._settings = settings
-        if self._active is not None:
-            self._active.move(settings)
+        if isinstance(self._state, Active):
+            self._state.manager.move(settings)
             remember(settings)
 
-    async def stop(self) -> None:
-        if self._clock_watch is not None:
-            async with self._reissuing:
-                await cancel_and_wait(self._clock_watch)
-        if self._socket is not None:
-            await self._pipelines.end(STOP_GRACE_S)
-            await self._socket.stop(STOP_GRACE_S)
-            self._settings.socket.unlink(missing_ok=True)
-        await self._end_background()
-        if self._active is not None:
-            await self._active.stop()
-        await self._metrics.stop()
-        await self._locked_listener.close()
-        os.close(self._lock)
-        log.info("manager stopped")
-
     async def _reading(self) -> Reading:
-        if self._active is None:
-            return Reading(locked=self._state == "locked")
-        return await self._active.reading()
+        if isinstance(self._state, Active):
+            return await self._state.manager.reading()
+        return Reading(locked=isinstance(self._state, Locked))
 
     def _swarm(self) -> Swarm:
-        self._check_usable()
-        if self._active is None:
-            raise NotAManager(
-                "This node is not a swarm manager.",
-                hint="Use `swarmnet swarm init` or `swarmnet swarm join` to connect this node to a swarm "
-                "and try again.",
-            )
-        return self._active
+        return manager_of(self._state)
 
-    def _enter(self, active: ActiveManager) -> None:
+    # The steps that transitions share
+
+    def _enter(self, state: DaemonState) -> None:
+        """Change the state, and start its background work. Nothing else writes the state."""
+        self._state = state
+        match state:
+            case Active(manager):
+                manager.failed.add_done_callback(self._propagate_failure)
+                self._run(self._step_down(state))
+                log.info("joined the swarm", node=manager.node_id, cluster=manager.cluster_id)
+            case Promoting():
+                self._run(self._become_manager(state))
+            case Demoted():
+                self._run(self._hand_over(state))
+            case Unusable(cause):
+                log.error("the state directory cannot be used", error=cause.message, hint=cause.hint)
+
+    async def _halt(self) -> None:
+        """Stop everything that runs in the current state."""
+        if self._background is not None and self._background is not asyncio.current_task():
+            await cancel_and_wait(self._background)
+        match self._state:
+            case Active(manager):
+                self._enter(Stopped(manager.credentials))
+                await manager.stop()
+            case Locked(listener=listener):
+                await listener.close()
+
+    async def _resume(self, *, recovered: bool = False) -> DaemonState:
+        """Return the state that the state directory records, with its listeners open."""
+        files = self._files
+        if not files.holds_swarm():
+            return Inactive()
+        try:
+            if files.lock.needs_unlock_key:
+                locked = Locked(files.subject(), LockedListener(self._settings.raft_listener))
+                await locked.listener.open()
+                return locked
+            change = self._change.load()
+            identity = await asyncio.to_thread(own_identity, self._settings, files, datetime.now(UTC))
+        except SwarmnetError as error:
+            return Unusable(error)
         remember(self._settings)
-        active.failed.add_done_callback(self._propagate_failure)
-        self._active, self._state, self._error = active, "active", ""
-        self._run(self._step_down(active))
-        log.info("joined the swarm", node=active.node_id, cluster=active.cluster_id)
+        if change is not None and change.to is CallerRole.MANAGER:
+            return Promoting(identity, change.managers)
+        if change is not None:
+            return await self._demoted(identity, change.managers)
+        manager = ActiveManager(self._settings, files, identity, recovered=recovered)
+        if identity != await asyncio.to_thread(stored_identity, files):
+            manager.adopt(identity, temporary=True)
+        await manager.start()
+        return Active(manager)
+
+    @asynccontextmanager
+    async def _transition(self) -> AsyncIterator[None]:
+        """Halt the current state for a block that prepares the next. If it fails, resume from the disk."""
+        try:
+            await self._halt()
+            yield
+        except Exception as error:
+            self._enter(await self._state_after(error))
+            raise
+
+    async def _state_after(self, failure: Exception) -> DaemonState:
+        with suppress(OSError):  # the next command or start tries again
+            self._files.clean_up_after_crash()
+        try:
+            state = await self._resume()
+        except Exception as error:
+            self._fail(error)
+            return Unusable(_explain(error, self._settings))
+        return Inactive(_explain(failure, self._settings).message) if isinstance(state, Inactive) else state
+
+    @asynccontextmanager
+    async def _entering(self, settings: Settings) -> AsyncIterator[None]:
+        """Prepare the state directory for a block that enters a swarm with these settings."""
+        self._files.begin()
+        before, self._settings = self._settings, settings
+        try:
+            async with self._transition():
+                self._enter(Entering())
+                remember(settings)
+                yield
+        finally:
+            if isinstance(self._state, Inactive):
+                self._settings = before
 
     def _run(self, work: Coroutine[Any, Any, None]) -> None:
         self._background = asyncio.create_task(work)
         self._background.add_done_callback(self._propagate_failure)
 
-    async def _end_background(self) -> None:
-        if self._background is not None:
-            await cancel_and_wait(self._background)
-            self._background = None
-
     def _propagate_failure(self, failed: asyncio.Future[None]) -> None:
-        if not failed.cancelled() and (error := failed.exception()) and not self.failed.done():
+        if not failed.cancelled() and (error := failed.exception()):
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        if not self.failed.done():
             self.failed.set_exception(error)
+
+    # Certificate replacement
+
+    async def _keep_certificate_valid(self) -> None:
+        """Replace the certificate whenever it is not valid, as after the clock was set. Never returns."""
+        while True:
+            await asyncio.sleep(until_tick_s(_CLOCK_CHECK_S))
+            if self._needs_certificate():
+                async with self._changing:
+                    if self._needs_certificate():
+                        await self._replace_certificate(manager_of(self._state))
+                if self._needs_certificate():
+                    await asyncio.sleep(_REISSUE_RETRY_S)
+
+    def _needs_certificate(self) -> bool:
+        if not isinstance(self._state, Active):
+            return False
+        identity, now = self._state.manager.credentials, datetime.now(UTC)
+        return not identity.is_valid(now) and has_valid_root(identity.root_pem, now)
+
+    async def _replace_certificate(self, active: ActiveManager) -> None:
+        stored, now = await asyncio.to_thread(stored_identity, self._files), datetime.now(UTC)
+        if stored is not None and stored.is_valid(now):
+            active.adopt(stored, temporary=False)
+        elif active.peers.leader_id() and active.store.state.cluster() is not None:
+            active.adopt(temporary_identity(active.store.state, active.credentials, now), temporary=True)
+        else:  # Raft applies its journal only under a leader, so the root key must be read from the disk
+            await self._halt()
+            self._enter(await self._resume())
 
     # local.Operations
 
     def info(self) -> local_pb2.LocalInfo:
-        info = local_pb2.LocalInfo(state=self._state, error=self._error, advertised=self._settings.advertise)
-        info.local_address = self._settings.local_address
-        if (identity_info := self._credentials or self._locked_subject()) is not None:
-            info.node_id, info.cluster_id = identity_info.node_id, identity_info.cluster_id
-        if self._active is not None:
-            info.node_id, info.cluster_id = self._active.node_id, self._active.cluster_id
-            info.manager_id = self._active.peers.leader_id()
-            refusal = "" if info.manager_id else self._error
-            info.error = self._active.blocked_reason() or _clock_error(self._active.credentials) or refusal
-            info.managers.extend(each.address for each in self._active.peers.members().values())
-            info.refused.update(self._active.refused)
-            state = self._active.store.state
-            info.cluster_version = cluster_version(state)
-            if 0 < info.cluster_version < CURRENT:
-                info.version_held_by.extend(map(describe_node, nodes_below(state.all(types.Node), CURRENT)))
+        info = describe(self._state)
+        info.advertised, info.local_address = self._settings.advertise, self._settings.local_address
         return info
 
-    def _locked_subject(self) -> Subject | None:
-        return self._files.subject() if self._state == "locked" else None
-
+    @_command
     async def unlock(self, unlock_key: SecretBytes) -> None:
-        async with self._changing:
-            if self._state != "locked":
-                raise FailedPrecondition(
-                    wording.NOT_LOCKED, hint="Run `swarmnet info` to see this node's state."
-                ).with_details(cause=Cause.NOT_LOCKED)
-            self._attempts.check()
+        if not isinstance(self._state, Locked):
+            raise FailedPrecondition(wording.NOT_LOCKED, hint=SEE_INFO).with_details(cause=Cause.NOT_LOCKED)
+        self._attempts.check()
+        try:
+            await asyncio.to_thread(self._files.lock.unlock, unlock_key)
+        except BadUnlockKey:
+            self._attempts.failed()
+            raise
+        async with self._transition():
             try:
-                await asyncio.to_thread(self._files.lock.unlock, unlock_key)
-            except BadUnlockKey:
-                self._attempts.failed()
-                raise
-            await self._locked_listener.close()
-            try:
-                await self._resume()
-            except BaseException:
+                check_usable(state := await self._resume())
+            except Exception:
                 self._files.lock.close()
-                await self._locked_listener.open()
                 raise
-            log.info("unlocked")
+        self._enter(state)
+        log.info("unlocked")
 
-    def _check_usable(self) -> None:
-        if self._state == "locked":
-            raise SwarmLocked
-        if self._unusable is not None:
-            raise self._unusable
-
+    @_command
     async def init(self, request: local_pb2.InitRequest) -> local_pb2.InitResponse:
-        async with self._changing:
-            self._check_usable()
-            if request.force_new_cluster:
-                return await self._force_new_cluster(request)
-            await self._check_can_join()
-            options = parse_cluster_options(request)
-            self._settings = await for_joining(self._settings, ())
+        if request.force_new_cluster:
+            return await self._force_new_cluster(request)
+        await self._check_can_join()
+        options = parse_cluster_options(request)
+        async with self._entering(await for_joining(self._settings, ())):
             active = await init_swarm(self._settings, self._files, options)
-            self._enter(active)
-            return self._init_response(active)
+        self._enter(Active(active))
+        return self._init_response(active)
 
     def _init_response(self, active: ActiveManager) -> local_pb2.InitResponse:
         transaction = Transaction(active.store.state)
@@ -309,12 +357,13 @@ class Daemon:
         )
 
     async def _force_new_cluster(self, request: local_pb2.InitRequest) -> local_pb2.InitResponse:
-        """Make this manager the only one (`--force-new-cluster`). On failure, restart it unchanged."""
-        if (active := self._active) is None:
+        """Make this manager the only one (`--force-new-cluster`)."""
+        if isinstance(self._state, Inactive):
             raise FailedPrecondition(
                 "This node is not part of a swarm, so there is none to recover.",
                 hint="Use --force-new-cluster on a manager of the swarm that lost its majority.",
             )
+        active = manager_of(self._state)
         if request != local_pb2.InitRequest(force_new_cluster=True):
             raise InvalidArgument(
                 "--force-new-cluster keeps the swarm's settings",
@@ -324,14 +373,12 @@ class Daemon:
         log.warning(
             "forcing a new cluster with this manager only", node=active.node_id, committed=status.commit_index
         )
-        self._active = None
-        await self._end_background()
-        await active.stop()
-        try:
+        async with self._transition():
             kek = directory.find_kek(self._settings.raft_dir, self._files.lock.keks())
             done = await asyncio.to_thread(force_new_cluster, self._settings, active.node_id, kek)
-        finally:
-            active = await self._restart()
+            state = await self._resume(recovered=True)
+        self._enter(state)
+        active = manager_of(state)
         await active.wait_until_leading(FIRST_LEAD_S)
         answer = self._init_response(active)
         answer.recovered.MergeFrom(
@@ -341,182 +388,174 @@ class Daemon:
         )
         return answer
 
-    async def _restart(self) -> ActiveManager:
-        credentials = self._files.load()
-        assert credentials is not None, "it was in a swarm"
-        active = ActiveManager(self._settings, self._files, credentials, recovered=True)
-        try:
-            await active.start()
-        except Exception as error:  # exit, so that the supervisor restarts the process
-            self.failed.set_exception(error)
-            raise
-        self._enter(active)
-        return active
-
+    @_command
     async def restore(self, key: SecretBytes, raw: bytes, *, keep_workers: bool) -> local_pb2.RestoreResponse:
-        async with self._changing:
-            await self._check_can_join()
-            backup = await asyncio.to_thread(unseal, raw, key)
+        await self._check_can_join()
+        backup = await asyncio.to_thread(unseal, raw, key)
+        async with self._entering(self._settings):
             active, removed = await restore_swarm(
                 self._settings, self._files, backup, keep_workers=keep_workers
             )
-            self._enter(active)
-            log.warning("restored from a backup", index=backup.header.index)
-            return local_pb2.RestoreResponse(
-                node_id=active.node_id,
-                cluster_id=active.cluster_id,
-                index=backup.header.index,
-                created_at=backup.header.created_at,
-                removed=removed,
-                address=self._settings.bootstrap_address,
-                unconfirmed=unconfirmed_workers(active.store.state),
-                unencrypted=unencrypted_networks(active.store.state),
-            )
+        self._enter(Active(active))
+        log.warning("restored from a backup", index=backup.header.index)
+        return local_pb2.RestoreResponse(
+            node_id=active.node_id,
+            cluster_id=active.cluster_id,
+            index=backup.header.index,
+            created_at=backup.header.created_at,
+            removed=removed,
+            address=self._settings.bootstrap_address,
+            unconfirmed=unconfirmed_workers(active.store.state),
+            unencrypted=unencrypted_networks(active.store.state),
+        )
 
+    @_command
     async def join(self, request: local_pb2.JoinRequest) -> local_pb2.JoinResponse:
-        async with self._changing:
-            await self._check_can_join()
-            token = parse_token(request.token)
-            self._state, self._error = "pending", ""
-            try:
-                if not request.keep_address:
-                    self._settings = await for_joining(self._settings, request.addresses)
-                active = await join_swarm(self._settings, self._files, token, list(request.addresses))
-            except SwarmnetError as error:
-                self._error = error.message
-                raise
-            finally:
-                self._state = "inactive"
-            self._enter(active)
-            return local_pb2.JoinResponse(node_id=active.node_id, cluster_id=active.cluster_id)
+        await self._check_can_join()
+        token, settings = parse_token(request.token), self._settings
+        if not request.keep_address:
+            settings = await for_joining(settings, request.addresses)
+        async with self._entering(settings):
+            active = await join_swarm(settings, self._files, token, list(request.addresses))
+        self._enter(Active(active))
+        return local_pb2.JoinResponse(node_id=active.node_id, cluster_id=active.cluster_id)
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:
-        self._check_usable()
-        if self._active is None:
+        if isinstance(self._state, Inactive):
             raise FailedPrecondition(
                 "This node is not part of a swarm", hint="Join one: see `swarmnet swarm join --help`."
             )
-        return await self._active.reconnect(addresses)
+        return await manager_of(self._state).reconnect(addresses)
 
     async def _check_can_join(self) -> None:
         """Raise FailedPrecondition if this host is in a swarm or uses a cluster store."""
-        self._check_inactive()
+        self._require_inactive()
         await check_no_cluster_store(self._settings.worker_socket)
 
-    def _check_inactive(self) -> None:
-        self._check_usable()
-        if self._active is not None or self._credentials is not None:
+    def _require_inactive(self) -> Inactive:
+        check_usable(self._state)
+        if not isinstance(self._state, Inactive):
             raise FailedPrecondition(
                 "This node is already part of a swarm. Use `swarmnet swarm leave` to leave this swarm "
                 "and join another one."
             ).with_details(cause=Cause.ALREADY_MEMBER)
+        return self._state
 
+    @_command
     async def leave(self, *, force: bool) -> None:
-        async with self._changing:
-            if not force:
-                self._check_usable()
-            if self._credentials is not None or self._state in ("locked", "error"):
-                await self._abandon()
-                return
-            if (active := self._active) is None:
-                raise FailedPrecondition(
-                    "This node is not part of a swarm", hint="Run `swarmnet info` to see this node's state."
-                )
-            if not force:
-                check_may_leave(active)
-            await _remove_from_swarm(active, force=force)
-            self._active, self._state = None, "inactive"
-            await self._end_background()
-            await active.stop()
-            self._files.erase()
-            log.info("left the swarm", node=active.node_id)
+        state, node_id = self._state, self.info().node_id
+        if isinstance(state, Inactive) and not self._files.is_erasing():
+            raise FailedPrecondition("This node is not part of a swarm", hint=SEE_INFO)
+        if not force:
+            self._check_may_leave()
+        if isinstance(state, Active):
+            await _remove_from_swarm(state.manager, force=force)
+        try:
+            async with self._transition():
+                self._files.erase()
+        except OSError:
+            if self._files.holds_swarm() or self._files.is_erasing():  # else the clean-up has finished it
+                raise
+        self._enter(Inactive())
+        log.info("left the swarm", node=node_id)
 
-    # Promotion and demotion
+    def _check_may_leave(self) -> None:
+        check_usable(self._state)
+        if isinstance(self._state, Active):
+            check_may_leave(self._state.manager)
+        elif self._files.holds_swarm() and directory.has_log(self._settings.raft_dir):
+            raise FailedPrecondition(
+                "This manager is not running, but has a Raft log: the swarm's majority may depend on it, and "
+                "it may have changes that no other manager has.",
+                hint="Correct the error that `swarmnet info` shows, or use `--force` to ignore this message.",
+            )
 
+    # Promotion and demotion. A disk error in the background ends the process, whose next start continues.
+
+    @_command
     async def prepare_take_over(self) -> local_pb2.PrepareTakeOverResponse:
-        async with self._changing:
-            self._check_inactive()
-            if (worker := await query_daemon(self._settings.worker_socket)) is not None:
-                self._settings = await for_joining(self._settings, worker.managers)
-        self._signing_request = make_request()
+        state = self._require_inactive()
+        if (worker := await query_daemon(self._settings.worker_socket)) is not None:
+            self._settings = await for_joining(self._settings, worker.managers)
+        state.offer = make_request()
         return local_pb2.PrepareTakeOverResponse(
-            csr_pem=self._signing_request.pem.decode(), bootstrap_address=self._settings.bootstrap_address
+            csr_pem=state.offer.pem.decode(), bootstrap_address=self._settings.bootstrap_address
         )
 
+    @_command
     async def take_over(self, request: local_pb2.TakeOverRequest) -> None:
         """Accept the identity of this host's promoted worker, and start joining Raft.
 
         The role change is saved before the identity, so a crash leaves either no identity or a resumable
         change.
         """
-        async with self._changing:
-            await self._check_can_join()
-            identity, self._signing_request = (
-                identity_from_take_over(request, self._signing_request, MANAGER),
-                None,
-            )
-            change = RoleChange(CallerRole.MANAGER, tuple(request.manager_addresses))
-            self._files.erase()
-            self._change.save(change)
+        await self._check_can_join()
+        identity = identity_from_take_over(request, self._require_inactive().offer, MANAGER)
+        managers = tuple(request.manager_addresses)
+        async with self._entering(self._settings):
+            self._change.save(RoleChange(CallerRole.MANAGER, managers))
             self._files.save(identity)
-            remember(self._settings)
-            self._continue_role_change(change, identity)
+        self._enter(Promoting(identity, managers))
 
-    def _continue_role_change(self, change: RoleChange, credentials: Identity) -> None:
-        self._credentials, self._state, self._error = credentials, "pending", ""
-        work = self._become_manager if change.to is CallerRole.MANAGER else self._hand_over
-        self._run(work(credentials, change.managers))
-
-    async def _become_manager(self, credentials: Identity, managers: Sequence[str]) -> None:
+    async def _become_manager(self, state: Promoting) -> None:
         try:
-            active = await become_manager(self._settings, self._files, credentials, managers, self._set_error)
+            active = await become_manager(
+                self._settings, self._files, state.identity, state.managers, _reporter(state)
+            )
         except SwarmnetError as error:
-            self._reset(error.message)
+            self._give_up_identity(error.message)
             log.warning("promotion was cancelled", error=error.message)
             return
-        self._credentials = None
-        self._change.erase()
-        self._enter(active)
+        self._enter(Active(active))
 
-    async def _step_down(self, active: ActiveManager) -> None:
-        """Wait until this node is demoted, then stop the manager and hand its identity to
-        the host's worker."""
-        managers = await wait_for_demotion(active, self._settings.worker_socket, self._set_error)
+    async def _step_down(self, state: Active) -> None:
+        """Wait until this node is demoted, and then stop the manager."""
+        managers = await wait_for_demotion(state.manager, self._settings.worker_socket, _reporter(state))
         async with self._changing:
-            if self._active is not active:
-                return
-            log.info("demoted", node=active.node_id)
-            self._credentials, self._active, self._state = active.credentials, None, "pending"
+            log.info("demoted", node=state.manager.node_id)
             self._change.save(RoleChange(CallerRole.WORKER, managers))
-            await active.stop()
-        await self._hand_over(self._credentials, managers)
+            await self._halt()
+            self._enter(await self._demoted(state.manager.credentials, managers))
 
-    async def _hand_over(self, credentials: Identity, managers: Sequence[str]) -> None:
+    async def _demoted(self, identity: Identity, managers: tuple[str, ...]) -> Demoted:
+        """Erase Raft's files, once the demotion is recorded on disk."""
         await asyncio.to_thread(self._files.forget_swarm)
-        self._state = "demoted"  # set only now: until the erase, a restart would come back locked
+        return Demoted(identity, managers)
+
+    async def _hand_over(self, state: Demoted) -> None:
         try:
-            await hand_over(self._settings.worker_socket, credentials, managers, self._set_error)
+            await hand_over(self._settings.worker_socket, state.identity, state.managers, _reporter(state))
         except Unauthenticated as error:
-            self._reset(error.message)
+            self._give_up_identity(error.message)
             log.warning("removed from the swarm", error=error.message)
             return
-        self._reset("")
-        log.info("handed over to the worker", node=credentials.node_id)
+        self._give_up_identity("")
+        log.info("handed over to the worker", node=state.identity.node_id)
 
-    async def _abandon(self) -> None:
-        """Erase the local state without contacting the swarm, as when leaving while locked
-        or changing roles."""
-        await self._locked_listener.close()
-        await self._end_background()
-        self._reset("")
-        log.info("left the swarm")
+    def _give_up_identity(self, why: str) -> None:
+        self._files.erase_identity()
+        self._enter(Inactive(why))
 
-    def _reset(self, why: str) -> None:
-        self._files.erase()
-        self._credentials, self._state, self._error, self._unusable = None, "inactive", why, None
 
-    def _set_error(self, what: str) -> None:
-        self._error = what
+def _reporter(state: Promoting | Active | Demoted) -> Callable[[str], None]:
+    """Return a function that sets the error which `swarmnet info` shows while this state lasts."""
+
+    def report(error: str) -> None:
+        state.error = error
+
+    return report
+
+
+def _explain(error: Exception, settings: Settings) -> SwarmnetError:
+    """Return the operator's error for a failed transition."""
+    if isinstance(error, SwarmnetError):
+        return error
+    if isinstance(error, OSError):
+        return Internal(
+            f"cannot use the state directory {settings.state_dir}: {error}",
+            hint="Free space or repair the disk. Repeat the command if `swarmnet info` shows no change.",
+        )
+    return Internal("an internal error occurred", hint="See the log of swarmnet-manager.")
 
 
 async def _remove_from_swarm(active: ActiveManager, *, force: bool) -> None:
@@ -539,11 +578,6 @@ async def check_no_cluster_store(worker: Path) -> None:
     info = await query_daemon(worker)
     if info is not None and info.cluster_store:
         raise store_in_use()
-
-
-def _clock_error(identity: Identity) -> str:
-    problem = validity_problem(identity.certificate_pem, datetime.now(UTC))
-    return problem and f"this manager's certificate {problem}. Set this host's clock; no restart is needed"
 
 
 def lock_state_dir(state_dir: Path) -> int:

@@ -96,6 +96,10 @@ REVIEWED: Final = {
     # Commands that the operator chose, where the message states the consequence
     ("manager/daemon.py", "--force-new-cluster keeps"): "Used with other options.",
     ("manager/daemon.py", "Use --force-new-cluster on a manager"): "Used outside a swarm.",
+    (
+        "manager/daemon.py",
+        "Correct the error",
+    ): "A joining manager leaves: the message names what may be lost.",
     ("manager/raft/node.py", "Its state would be lost"): "The only manager is leaving.",
     (
         "manager/cluster/departure.py",

@@ -13,6 +13,7 @@ from typing import Final
 
 from cryptography.exceptions import InvalidTag
 
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.identity.certificates import parse_certificates
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.daemon.directories import set_format
@@ -22,6 +23,7 @@ from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.system.files import replace_file, sync_folder
 from swarmnet.manager.ca.authority import Subject, subject_of
 from swarmnet.manager.ca.keyfile import KeyFile
+from swarmnet.manager.raft.storage.directory import has_log
 from swarmnet.manager.raft.storage.seal import Cipher
 
 _CONTEXT: Final = b"swarmnet private key 1"
@@ -55,6 +57,8 @@ class Sealed:
         return Cipher(self._lock.keks()[-1]).seal(key.reveal(), _CONTEXT)
 
     def open(self, written: bytes) -> Iterator[SecretBytes]:
+        if not self._lock.exists:  # `keks` would put a new file in the place of the lost one
+            return
         for kek in reversed(self._lock.keks()):
             try:
                 yield SecretBytes(Cipher(kek).open(written, _CONTEXT))
@@ -72,18 +76,17 @@ class ManagerFiles:
         self._identity = IdentityFiles(state_dir, Sealed(self.lock))
 
     def subject(self) -> Subject | None:
-        """Return the subject of this manager's certificate, or None if it has none. This
-        works while locked."""
-        path = self._identity.certificate
-        return subject_of(parse_certificates(path.read_bytes())[0]) if path.exists() else None
+        """Return the subject of this manager's certificate, or None if it is lost or damaged. This works
+        while locked."""
+        try:
+            return subject_of(parse_certificates(self._identity.certificate.read_bytes())[0])
+        except (FileNotFoundError, ValueError):
+            return None
 
     def node_id(self) -> str:
         """Return this manager's node id, even if its certificate is lost; empty if no file records it."""
-        try:
-            if (subject := self.subject()) is not None:
-                return subject.node_id
-        except ValueError:  # the certificate is corrupt
-            pass
+        if (subject := self.subject()) is not None:
+            return subject.node_id
         path = self._state_dir / _NODE_ID
         return path.read_text().strip() if path.exists() else ""
 
@@ -125,7 +128,7 @@ class ManagerFiles:
         """
         with self._changing:
             (self._state_dir / "raft" / "data.keys").unlink(missing_ok=True)
-            shutil.rmtree(self._state_dir / "raft", ignore_errors=True)
+            _remove(self._state_dir / "raft")
             sync_folder(self._state_dir)
             if self.lock.locks:
                 self.lock.add_key(0, None)
@@ -146,10 +149,8 @@ class ManagerFiles:
             self.lock.path.unlink(missing_ok=True)
             self.lock.close()
             for entry in self._swarm_files():
-                if entry.is_dir() and not entry.is_symlink():
-                    shutil.rmtree(entry)
-                elif entry.name != _ERASING:
-                    entry.unlink()
+                if entry.name != _ERASING:
+                    _remove(entry)
             sync_folder(self._state_dir)
             set_format(self._state_dir, 1)  # any release may use the empty directory
             (self._state_dir / _ERASING).unlink()
@@ -160,9 +161,34 @@ class ManagerFiles:
         entries = self._state_dir.iterdir()
         return [each for each in entries if each.name.removesuffix(".new") in _SWARM_FILES]
 
+    def is_erasing(self) -> bool:
+        """Report whether an `erase` has begun and not finished."""
+        return (self._state_dir / _ERASING).exists()
+
+    def holds_swarm(self) -> bool:
+        """Report whether the disk has a member's identity or log, even a locked or damaged one.
+
+        The remains of an `erase`, or of an attempt that never saved its identity, do not count.
+        """
+        if self.is_erasing():
+            return False
+        if self._identity.certificate.exists() or (self._state_dir / _NODE_ID).exists():
+            return True
+        return has_log(self._state_dir / "raft") and not (self._state_dir / _ENTERING).exists()
+
+    def erase_identity(self) -> None:
+        """Erase a node that is not in Raft. Raise FailedPrecondition if the disk has a Raft log."""
+        if has_log(self._state_dir / "raft"):
+            raise self._occupied()
+        self.erase()
+
     def begin(self) -> None:
-        """Erase old state and mark the start of an init, join or restore. A crash before
-        `save` discards it."""
+        """Mark the start of an init, join, restore or promotion. A crash before `save` discards it.
+
+        Raise FailedPrecondition, and change nothing, if the directory holds a swarm.
+        """
+        if self.holds_swarm():
+            raise self._occupied()
         self.erase()
         replace_file(self._state_dir / _ENTERING, b"")
 
@@ -171,7 +197,20 @@ class ManagerFiles:
 
         An attempt that saved its certificate succeeded, and is kept.
         """
-        if self._identity.certificate.exists():
+        if self.holds_swarm():
             (self._state_dir / _ENTERING).unlink(missing_ok=True)
-        if (self._state_dir / _ENTERING).exists() or (self._state_dir / _ERASING).exists():
+        elif (self._state_dir / _ENTERING).exists() or self.is_erasing():
             self.erase()
+
+    def _occupied(self) -> FailedPrecondition:
+        return FailedPrecondition(
+            f"{self._state_dir} already holds a manager's state",
+            hint="Nothing was changed. Restart swarmnet-manager to use that state.",
+        )
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)

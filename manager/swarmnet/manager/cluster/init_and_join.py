@@ -1,4 +1,4 @@
-"""`swarm init` and `swarm join` on a manager."""
+"""`swarm init` and `swarm join` on a manager. Both follow `ManagerFiles.begin`."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import asyncio
 import secrets
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
 from swarmnet.api.v1 import ca_pb2, raft_pb2, raft_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.errors import Internal, Unavailable
+from swarmnet.core.errors import Internal, SwarmnetError, Unavailable
 from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.core.ids import make_id
 from swarmnet.core.secret import SecretBytes
@@ -20,11 +21,12 @@ from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.enrol import Enrolment, enrol
 from swarmnet.host.node.identity import Identity, make_request
-from swarmnet.manager.active import ActiveManager
+from swarmnet.manager.active import ActiveManager, Join
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import Issuing
 from swarmnet.manager.cluster.cluster_creation import FIRST_LOCK, ClusterOptions, create_cluster
+from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
 from swarmnet.manager.raft.member import Joined, Member, end_of, member_of, message_of
 from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.settings import Settings
@@ -39,7 +41,6 @@ async def init_swarm(settings: Settings, files: ManagerFiles, options: ClusterOp
 
     The identity is saved last, so an interrupted attempt is discarded at the next start.
     """
-    files.begin()
     if options.unlock_key is not None:
         files.lock.make(FIRST_LOCK, options.unlock_key)
     cluster_id, node_id = make_id(secrets.token_bytes(16)), make_id(secrets.token_bytes(16))
@@ -84,8 +85,11 @@ def own_credentials(
 async def join_swarm(
     settings: Settings, files: ManagerFiles, token: JoinToken, addresses: Sequence[str]
 ) -> ActiveManager:
-    """Join a swarm as a manager: exchange the join token for a certificate, then become a Raft member."""
-    files.begin()
+    """Join a swarm as a manager: exchange the join token for a certificate, then become a Raft member.
+
+    The quorum may depend on a member at once. So the identity is saved first, as for a promotion, and an
+    interrupted join continues as one.
+    """
     request = ca_pb2.IssueCertificateRequest(
         hostname=socket.gethostname(),
         role=types.ROLE_MANAGER,
@@ -95,18 +99,43 @@ async def join_swarm(
     )
     enrolment = await enrol(token, addresses, request)
     active = ActiveManager(settings, files, enrolment.identity)
-    me = settings.member(active.node_id)
 
     async def ask() -> Joined:
-        return await join_raft(enrolment, me)
+        RoleChangeFile(settings.state_dir).save(RoleChange(CallerRole.MANAGER, enrolment.managers))
+        files.save(enrolment.identity)
+        try:
+            return await admission(settings, enrolment)
+        except SwarmnetError:
+            files.erase_identity()
+            raise
 
-    await active.start(join=ask)
+    await start_as_member(settings, active, ask)
+    return active
+
+
+async def start_as_member(settings: Settings, active: ActiveManager, join: Join | None) -> None:
+    """Start a joining manager, and erase the record of its role change."""
+    await active.start(join=join)
     try:
-        files.save(active.credentials)
-    except BaseException:
+        RoleChangeFile(settings.state_dir).erase()
+    except OSError:
         await active.stop()
         raise
-    return active
+
+
+async def admission(settings: Settings, enrolment: Enrolment) -> Joined:
+    """Have this manager added to Raft, unless an interrupted attempt has recorded the leader's answer.
+
+    Only a second manager records it: until that one runs, the swarm has no leader to ask again.
+    """
+    record = RoleChangeFile(settings.state_dir)
+    if (change := record.load()) is not None and change.joined is not None:
+        return change.joined
+    joined = await join_raft(enrolment, settings.member(enrolment.identity.node_id))
+    if len(joined.members) == 2:
+        with suppress(OSError):  # creating the log may still succeed
+            record.save(RoleChange(CallerRole.MANAGER, enrolment.managers, joined))
+    return joined
 
 
 async def join_raft(enrolment: Enrolment, me: Member) -> Joined:

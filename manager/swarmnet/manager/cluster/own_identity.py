@@ -30,8 +30,8 @@ from swarmnet.manager.settings import Settings
 log = structlog.get_logger()
 
 
-def own_identity(settings: Settings, files: ManagerFiles, now: datetime) -> Identity | None:
-    """Return this manager's identity, reissued if lost or expired, or None if it is in no swarm. Blocks.
+def own_identity(settings: Settings, files: ManagerFiles, now: datetime) -> Identity:
+    """Return the identity of a manager that is in a swarm, reissued if lost or expired. Blocks.
 
     Raise SwarmLocked while locked. Raise FailedPrecondition, and change nothing, if the state is unusable.
     """
@@ -42,13 +42,11 @@ def own_identity(settings: Settings, files: ManagerFiles, now: datetime) -> Iden
             with suppress(OSError):  # on a full disk, retry at the next start
                 files.save(stored)
         return stored
-    if not why and not directory.has_log(settings.raft_dir) and not files.node_id():
-        return None
     try:
         reissued = _reissue(settings, files, stored, now)
     except (SwarmnetError, OSError) as error:
         raise _unusable(settings, why, error) from error
-    if reissued is not None and stored is None:
+    if stored is None:
         files.save(reissued)
         _log_reissue(reissued.node_id, why or "it was lost")
     return reissued
@@ -85,18 +83,13 @@ def _load(files: ManagerFiles, now: datetime) -> tuple[Identity | None, str]:
     return stored, f"it {validity_problem(stored.certificate_pem, now)}" if stored is not None else ""
 
 
-def _reissue(
-    settings: Settings, files: ManagerFiles, stored: Identity | None, now: datetime
-) -> Identity | None:
-    """Sign a new certificate for this manager with the root key in its local state.
-
-    Return None if an interrupted init or join left no cluster.
-    """
+def _reissue(settings: Settings, files: ManagerFiles, stored: Identity | None, now: datetime) -> Identity:
+    """Sign a new certificate for this manager with the root key in its local state."""
     if not files.lock.exists:
         raise FailedPrecondition(f"the key file {files.lock.path} is missing")
     state = state_on_disk(settings, directory.find_kek(settings.raft_dir, files.lock.keks()))
     if state.cluster() is None:
-        return None
+        raise FailedPrecondition("its Raft log has no root key")
     if stored is not None:
         return temporary_identity(state, stored, now)
     transaction = Transaction(state)

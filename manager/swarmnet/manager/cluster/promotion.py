@@ -17,8 +17,7 @@ from swarmnet.host.node.enrol import Enrolment
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.active import ActiveManager
 from swarmnet.manager.ca.files import ManagerFiles
-from swarmnet.manager.cluster.init_and_join import join_raft
-from swarmnet.manager.raft.member import Joined
+from swarmnet.manager.cluster.init_and_join import admission, start_as_member
 from swarmnet.manager.raft.storage import directory
 from swarmnet.manager.settings import Settings
 
@@ -58,13 +57,9 @@ async def _resume_or_join(
     """Resume from the Raft log if there is one. Without a log this manager has never voted, and joins."""
     active = ActiveManager(settings, files, credentials)
     if directory.has_log(settings.raft_dir):
-        await active.start()
+        await start_as_member(settings, active, None)
         return active
     shutil.rmtree(settings.raft_dir, ignore_errors=True)
-    me = settings.member(active.node_id)
-
-    async def ask() -> Joined:
-        return await join_raft(Enrolment(credentials, tuple(managers)), me)
-
-    await active.start(join=ask)
+    enrolment = Enrolment(credentials, tuple(managers))
+    await start_as_member(settings, active, lambda: admission(settings, enrolment))
     return active

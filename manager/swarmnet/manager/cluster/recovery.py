@@ -242,7 +242,7 @@ async def restore_swarm(
 ) -> tuple[ActiveManager, tuple[str, ...]]:
     """Restore a backup as a swarm with this one manager. Return it and the hostnames of the removed managers.
 
-    The identity is saved last, so an interrupted attempt is discarded at the next start.
+    Call `files.begin` first. The identity is saved last, so an interrupted attempt is discarded.
     """
     if time.time() < backup.header.created_at.ToSeconds():
         raise FailedPrecondition(
@@ -251,7 +251,6 @@ async def restore_swarm(
             hint="Correct the clock. New key epochs are numbered by it, so that they never repeat "
             "older ones.",
         )
-    files.begin()
     state = _state_in(backup)
     transaction = Transaction(state)
     node_id = make_id(secrets.token_bytes(16))

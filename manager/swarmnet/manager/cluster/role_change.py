@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from swarmnet.core.errors import Internal
-from swarmnet.host.system.files import replace_file
+from swarmnet.host.system.files import replace_file, sync_folder
+from swarmnet.manager.raft.member import Joined, LogEnd, Member
 from swarmnet.manager.server.identity import CallerRole
 
 _FILE: Final = "role-change.json"
@@ -24,6 +25,8 @@ class RoleChange:
 
     to: CallerRole
     managers: tuple[str, ...]
+    joined: Joined | None = None
+    """The answer of the leader that has added this node as the second manager."""
 
 
 class RoleChangeFile:
@@ -33,7 +36,10 @@ class RoleChangeFile:
         self._path = state_dir / _FILE
 
     def save(self, change: RoleChange) -> None:
-        fields = asdict(change) | {"to": change.to.value}
+        fields: dict[str, object] = {"to": change.to.value, "managers": change.managers}
+        if (joined := change.joined) is not None:
+            members = [(each.node_id, each.address, each.raft_address) for each in joined.members]
+            fields["joined"] = {"members": members, "term": joined.at.term, "index": joined.at.index}
         replace_file(self._path, json.dumps(fields).encode())
 
     def load(self) -> RoleChange | None:
@@ -42,7 +48,8 @@ class RoleChangeFile:
             return None
         try:
             fields = json.loads(self._path.read_bytes())
-            return RoleChange(CallerRole(fields["to"]), tuple(map(str, fields["managers"])))
+            joined = _parse_joined(fields["joined"]) if "joined" in fields else None
+            return RoleChange(CallerRole(fields["to"]), tuple(map(str, fields["managers"])), joined)
         except (ValueError, KeyError, TypeError) as error:
             raise Internal(
                 f"{self._path} is damaged",
@@ -52,3 +59,9 @@ class RoleChangeFile:
 
     def erase(self) -> None:
         self._path.unlink(missing_ok=True)
+        sync_folder(self._path.parent)
+
+
+def _parse_joined(fields: dict[str, Any]) -> Joined:
+    members = tuple(Member(*map(str, each)) for each in fields["members"])
+    return Joined(members, LogEnd(int(fields["term"]), int(fields["index"])))

@@ -66,12 +66,14 @@ def test_partial_state_is_not_treated_as_an_empty_directory(tmp_path: Path, left
     files = ManagerFiles(tmp_path)
     files.begin()
     settings = Settings(tmp_path, tmp_path, *("127.0.0.1:1",) * 3, "127.0.0.1")
-    assert own_identity(settings, files, datetime.now(UTC)) is None
+    assert not files.holds_swarm()
     files.save(identity())
     (tmp_path / "raft").mkdir()
     (tmp_path / "raft" / "snapshot").write_text("precious")
     shutil.rmtree(tmp_path / "certificates")
     shutil.rmtree(tmp_path / "raft") if left == "node-id" else (tmp_path / "node-id").unlink()
+    with pytest.raises(FailedPrecondition, match="already holds"):
+        files.begin()
     with pytest.raises(FailedPrecondition, match="cannot issue a new one") as refused:
         own_identity(settings, files, datetime.now(UTC))
     assert refused.value.hint.startswith(advice)
