@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from tests.explore import workload
+from tests.explore import volume_drills, workload
 from tests.explore.actions.action import ACTIONS, Dice
-from tests.explore.actions.services import draw_addresses, draw_replacement
-from tests.explore.model.state import DATA_FOLDER, SERVICES, STACK, Model, Service, require
+from tests.explore.actions.services import draw_addresses, draw_replacement, mount, new_volume
+from tests.explore.model.state import SERVICES, STACK, Model, Service, require
 
 Drill = Callable[[Dice, Model], Iterator[str]]
 
@@ -73,7 +73,7 @@ def drain(dice: Dice, model: Model) -> Iterator[str]:
     """Keep a worker drained through a check, and then replace slots whose data is not on that idle worker."""
     host = dice.pick(model.setup.workers)
     words = f"--network=name={dice.pick(model.networks)} --replicas=2 --check-port --update-parallelism=0"
-    name, lines = draw_replacement(dice, model, f"{words} --mount=source=data-drill,target={DATA_FOLDER}")
+    name, lines = draw_replacement(dice, model, f"{words} {mount(new_volume(model))}")
     yield from (f"node update {host} --availability=drain", *lines, "check")
     yield f"node update {host} --availability=active"
     yield dice.pick([f"task crash {name} 0", f"service update {name} --force"])
@@ -158,4 +158,5 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
     early = (0, reverse), (dice.randrange(min(rounds, 3)), restart_alone)  # they need the opening's settings
     others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire, overlap, hand_over
     others += (repair_alone,) * (not model.setup.emulated)
+    others += tuple(dice.sample(volume_drills.DRILLS, 2))
     return [*early, *((dice.randrange(rounds), each) for each in others)]

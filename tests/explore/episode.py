@@ -42,6 +42,7 @@ from tests.explore.invariants import (
     packets,
     reports,
     slots,
+    volumes,
 )
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.history import Round, Step
@@ -92,6 +93,11 @@ INVARIANTS: Final = (
     slots.successors_wait,
     slots.slots_find_their_data,
     slots.moves_are_reported,
+    volumes.copies_keep_their_data,
+    volumes.new_slots_find_their_copy,
+    volumes.stateful_tasks_have_no_twins,
+    volumes.empty_volumes_are_reported,
+    volumes.copies_are_listed,
     slots.jobs_run_once,
     slots.reboots_fail_no_task,
     slots.adopted_tasks_keep_their_logs,
@@ -303,7 +309,7 @@ def save_state(swarm: Swarm, file: Path) -> None:
         print(swarm.model, *map(repr, swarm.placement.endpoints), sep="\n", file=out)
         for run in swarm.journal.runs():
             print(f"{run} started {time.monotonic() - run.started:.1f} s ago, beside", *run.beside, file=out)
-        commands = ["status", "node ls", "ps", "key ls", "events --since=1h --until=0s"]
+        commands = ["status", "node ls", "ps", "volume ls", "key ls", "events --since=1h --until=0s"]
         for name in swarm.model.workloads:
             commands += f"service ps --no-trunc {name}", f"service logs --tail=5 {name}"
         for command in commands if swarm.model.serving_manager() else ():

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Final, Self
 
-from tests.explore import drills, workload
+from tests.explore import drills, volume_drills, workload
 from tests.explore.actions import (  # noqa: F401  they register
     absences,
     addresses,
@@ -42,11 +42,13 @@ from tests.explore.actions import (  # noqa: F401  they register
     stacks,
     trials,
     updates,
+    volumes,
 )
 from tests.explore.actions.action import ACTIONS, Action, Dice
 from tests.explore.costs import cost_s
 from tests.explore.model.addresses import require_free
 from tests.explore.model.state import Changes, Inapplicable, Model, Setup, require
+from tests.explore.model.volumes import follow
 
 CHECK: Final = "check"
 _ATTEMPTS: Final = 30
@@ -115,6 +117,7 @@ def after(model: Model, line: str) -> Model:
     """Return the state to which a line leads, or raise Inapplicable."""
     before, model = model, model.copy()
     if line == CHECK:
+        require(not model.has_waiting_slots and not model.is_locked)
         model.past_outages += sum(not each.daemon for each in model.changes.faults)
         model.faults, model.changes = [], Changes()
     else:
@@ -122,6 +125,7 @@ def after(model: Model, line: str) -> Model:
         require(model.serving_manager() or not action.needs_manager)
         action.expect(model, *words)
         cluster.constrain(before, action.verb, model)
+        follow(before, action.verb, model)
     model.validate()
     if not line.startswith(cluster.Restore.verb):  # a backup brings its own assignments
         require_free(before, model)
@@ -190,7 +194,10 @@ class _Author:
         if any(self.add(drill(self.dice, self.model)) for _ in range(_ATTEMPTS)):
             for edit in workload.EDITS if self.model.faults else ():  # the returning node must catch up
                 self.add(edit(self.dice, self.model))
-            self.add([CHECK])
+            if drill in volume_drills.DRILLS:  # their services may have displaced the workload
+                self.end_round()
+            else:
+                self.add([CHECK])
 
     def add_trials(self) -> None:
         """Append the trials that the plan lacks, by chance, so that they meet swarms of different ages."""

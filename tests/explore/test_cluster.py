@@ -44,7 +44,7 @@ def test_restore_that_keeps_workers_excuses_only_encrypted_tunnels():
         (False, "swarm backup; node rejoin w1 leave; managers away", "swarm restore m1"),
         (False, "node promote w1", "kill w1 worker"),
         (True, "settle", "upgrade w1 worker"),
-        (True, "upgrade m1 manager; start m1 manager", "service update sa --stateful"),
+        (True, "upgrade m1 manager; start m1 manager", "node rejoin w1 return"),
     ],
 )
 def test_plans_follow_the_manuals_procedures(previous, lines, refused):

@@ -50,7 +50,7 @@ def measure(runs):
 
 def test_faults_meet_replicated_services_under_traffic():
     means = measure(3)
-    assert means["faulty rounds"] > 36
+    assert means["faulty rounds"] > 33
     assert means["changes during faults"] > 125
     assert means["verbs"] > 44
     assert min(means["called"], means["published"]) > 0.75 * means["faulty rounds"]

@@ -19,11 +19,18 @@ COUNTED = {
     "fallback": ["requests answered in UDP", "requests answered in returns to ESP", "dead paths judged"],
     "engine": ["faults", "address conflicts refused", "forwarded connections", "client trials"],
     "encryption": ["encryptions"],
-    "absences": ["silences judged", "requests answered beside dead paths"],
+    "absences": ["silences judged", "requests answered beside dead paths", "second writers reported"],
     "maintenance": ["requests answered in evictions"],
-    "data": ["evictions judged", "returns to data"],
+    "data": [
+        "evictions judged",
+        "returns to data",
+        "unused copies found",
+        "copies joined",
+        "copies left behind",
+        "twins refused",
+    ],
     "deploys": ["unchanged deploys", "unhealthy tasks replaced", "probes beside unready tasks"],
-    "cluster": ["daemons upgraded", "promotions", "root rotations", "restores"],
+    "cluster": ["daemons upgraded", "promotions", "root rotations", "restores", "copies chosen"],
 }
 """What each plan must have judged. pytest-xdist deals them in pairs, so a short one follows a long one."""
 

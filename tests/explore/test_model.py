@@ -41,9 +41,7 @@ def steps_of(*lines, managers=1):
 
 
 def test_model_and_plans_use_no_code_of_the_product():
-    modules = (
-        "tests.explore.plan, tests.explore.model.routes, tests.explore.model.names, tests.explore.model.slots"
-    )
+    modules = ", ".join(f"tests.explore.{e}" for e in ("plan", "model.routes", "model.names", "model.copies"))
     program = f"import sys, {modules}; print(*(each for each in sys.modules if each.startswith('swarmnet')))"
     root = Path(__file__).parents[2]
     assert subprocess.check_output([sys.executable, "-c", program], cwd=root, text=True).split() == []
@@ -154,6 +152,10 @@ def test_silence_excuses_only_a_task_that_can_be_replaced(options, lines, excuse
         ("--stateful", SILENCE, False),
         ("--stateful", ["node maintain w1 --force"], False),
         ("--stateful", ["node rejoin w1 evict"], True),
+        ("--stateful", ["node rejoin w1 return"], False),
+        ("", ["shutdown w1", "wait 30", "boot w1"], False),
+        ("", ["power-off w1", "wait 30", "boot w1"], True),
+        ("--replicas=2", ["shutdown w1", "wait 30", "boot w1"], True),
     ],
 )
 def test_a_slot_leaves_its_data_only_after_a_cause_on_that_node(options, lines, excused):

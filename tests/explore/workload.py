@@ -145,7 +145,7 @@ def dense_opening(dice: Dice, model: Model) -> Iterator[str]:
     shared = "--attachable --opt=policy=enforce" + " --opt=encrypted" * model.setup.esp
     lanes = " --opt=lanes=2" * model.setup.esp
     subnets = f"--subnet=10.5{inner[1]}.0.0/24 --ip-range=10.5{inner[1]}.0.0/27"
-    fixed = f",ip=10.5{inner[1]}.0.4" * (not model.outdated)
+    fixed = f",ip=10.5{inner[1]}.0.4"
     yield f"network create {near} {shared} --subnet=10.5{near[1]}.0.0/27 --subnet=fd00:5{near[1]}::/64"
     yield from (f"network create {far} {shared}{lanes}", f"network create {inner} --internal {subnets}")
 

@@ -36,6 +36,7 @@ class AwaitSilence(Action):
         require(all(causes) and set().union(*causes) == silent <= set(model.setup.remote_workers))
         require(model.changes.faults == set(model.faults))  # an earlier fault may have moved tasks
         require(all(each.kind is not Kind.RESTARTING for each in model.faults))  # the managers may wait
+        require(all(model.changes.shutdowns.values()) and not (model.changes.shutdowns and model.faults[1:]))
         if len(silent) > 1:
             require(model.setup.isolates_manager(silent) and not any(each.daemon for each in model.faults))
 

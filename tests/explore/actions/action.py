@@ -71,6 +71,7 @@ class Action:
 def require_calm(model: Model) -> None:
     """Raise Inapplicable unless the whole swarm can settle, and `status` can turn green."""
     require(not model.faults and not model.wrong_clock and model.engine is EngineState.UP)
+    require(not model.has_waiting_slots)
 
 
 def options(words: Sequence[str]) -> list[tuple[str, str]]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from tests.explore.actions.action import ACTIONS, Action, Dice, require_calm
 from tests.explore.actions.containers import ending
 from tests.explore.actions.nodes import SetAvailability
-from tests.explore.model.state import Backup, Fault, Inapplicable, Kind, Model, require
+from tests.explore.model.state import Backup, Fault, Inapplicable, Kind, Model, Service, require
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
@@ -26,10 +26,10 @@ def constrain(before: Model, verb: str, model: Model) -> None:
     """Raise Inapplicable if an action, which led to `model`, does not fit an operation that is under way."""
     if before.outdated:  # docs/upgrade.md, "While older nodes remain"
         require(verb in (*_ANY_TIME, "upgrade", "start", "root rotate"))
-        require(not any(e.stateful or e.volume or e.is_limited for e in model.services.values()))
+    require(before.is_locked == (verb == Unlock.verb))
     if before.promoted:  # faults would have to know the new quorum
         require(verb in (*_ANY_TIME, "node demote", "root rotate"))
-    require(not (model.changes.rotating_root and model.changes.removed))  # the join tokens change at any time
+    require(not (model.changes.rotating_root and model.changes.rejoined))  # the tokens change at any time
     if verb not in (*_ANY_TIME, "swarm backup", "managers away"):  # docs/recovery.md wants a new backup
         model.backup = None
     elif model.backup and verb != "swarm backup":
@@ -60,7 +60,7 @@ class Settle(Action):
 
 
 class Promote(Action):
-    """`node promote HOST` makes a worker a manager. Its tasks first move as in a drain."""
+    """`node promote HOST` makes a worker a manager. Its tasks first move or stop as in a drain."""
 
     verb, weight, feature = "node promote", 10, "roles"  # most states refuse it
 
@@ -77,7 +77,10 @@ class Promote(Action):
         setup = model.setup
         require(host in setup.remote_workers and host != setup.behind_router and not setup.soak)
         require(all(each.host != host for each in model.containers.values()))
-        SetAvailability().expect(model, host, "--availability=drain", "--force")  # it gives up its networks
+        require(not model.drained and all(e.volume for e in model.services.values() if e.stateful))
+        model.drained[host] = True  # it gives up its networks
+        model.changes.drained.add(host)
+        model.changes.evicted.add(host)
         model.promoted = host
 
     def perform(self, swarm: Swarm, host: str) -> dict[str, int]:
@@ -121,6 +124,40 @@ class RotateRoot(Action):
         return {"root rotations": 1}
 
 
+class Lock(Action):
+    """`swarm lock` turns on autolock, and kills the only manager. `swarm unlock` must follow."""
+
+    verb, weight, is_fault = "swarm lock", 1, True
+
+    def draw(self, _dice: Dice, _model: Model) -> Iterator[str]:
+        yield from (self.verb, Unlock.verb)
+
+    def expect(self, model: Model) -> None:
+        require(model.setup.managers == 1 and not model.setup.soak and not model.changes.faults)
+        model.faults.append(Fault(Kind.STOPPED, "m1", "manager"))
+        model.is_locked = True
+
+    def perform(self, swarm: Swarm) -> None:
+        from tests.explore.driver import locks
+
+        locks.lock(swarm, "m1")
+
+
+class Unlock(Action):
+    """`swarm unlock` starts the manager. An unlock, an init and a join fail before it turns the lock off."""
+
+    verb, is_fault, needs_manager = "swarm unlock", True, False
+
+    def expect(self, model: Model) -> None:
+        model.faults, model.is_locked = [], False
+
+    def perform(self, swarm: Swarm) -> dict[str, int]:
+        from tests.explore.driver import locks
+
+        locks.unlock(swarm, "m1")
+        return {"failed unlocks": 1}
+
+
 class BackUp(Action):
     verb = "swarm backup"
 
@@ -153,9 +190,9 @@ class Restore(Action):
     def expect(self, model: Model, host: str, keep_workers: str = "") -> None:
         require(model.backup and host in model.stopped_managers() and (keep_workers or not model.drained))
         saved, stale = model.backup.model, model.backup.stale
-        for each in filter(None, map(saved.services.get, stale)):
-            # The backup knows neither where the newer data is, nor why its own tasks have ended.
-            require(not each.volume and not each.stateful and each.restart_limit is None)
+        for name in stale & saved.services.keys():
+            self._find_data(model, name, saved.services[name])
+            require(saved.services[name].restart_limit is None)  # the backup cannot know why its tasks ended
         self._keep_encryption(model, saved)
         model.networks, model.ingress, model.files = saved.networks, saved.ingress, saved.files
         model.services, model.previous, model.faults = saved.services, saved.previous, []
@@ -163,6 +200,16 @@ class Restore(Action):
         model.changes.replaced |= stale
         model.changes.rotated.add("")
         model.changes.restores += 1
+
+    def _find_data(self, model: Model, name: str, saved: Service) -> None:
+        """Leave a running slot on its copy. A stopped stateful one may need `volume choose`."""
+        if not saved.volume and not saved.stateful:
+            return
+        require((now := model.services.get(name)) and now.serial == saved.serial)
+        require(saved.volume and saved.replicas == 1 and now.replicas in (0, 1) and not saved.constraint)
+        if not now.replicas:
+            require(saved.stateful)
+            model.undecided.add(name)
 
     def _keep_encryption(self, model: Model, saved: Model) -> None:
         """Leave the networks encrypted. Only a worker that has had the key can tell the restored manager."""

@@ -90,7 +90,7 @@ class Restart(_Fault):
 
     def expect(self, model: Model, host: str, how: str) -> None:
         require(how in ("stop", "kill"))
-        has_session = not model.changes.faults and host not in model.changes.removed
+        has_session = not model.changes.faults and host not in model.changes.rejoined
         _add_daemon_fault(
             model, Fault(Kind.RESTARTING, host, "worker", announced=how == "stop" and has_session)
         )

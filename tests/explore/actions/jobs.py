@@ -29,6 +29,7 @@ class CreateJob(Action):
     def expect(self, model: Model, name: str, mode: str, *words: str) -> None:
         require(name in JOBS and name not in model.jobs and mode.endswith("-job"))
         model.jobs[name] = new_service(model, [mode, *words])
+        model.jobs[name].is_job = True
 
     def perform(self, swarm: Swarm, name: str, *words: str) -> None:
         from tests.explore.driver.journal import JOB

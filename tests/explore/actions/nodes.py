@@ -39,24 +39,34 @@ class SetAvailability(Action):
 
 
 class Rejoin(Action):
-    """`node rejoin HOST leave|evict` takes a worker out of the swarm in either way, and joins it again."""
+    """`node rejoin HOST leave|evict|return` takes a worker out of the swarm, and joins it again.
+
+    With `return`, it joins before its old entry is removed, so its stateful slots must keep their data.
+    """
 
     verb, weight, feature = "node rejoin", 0.5, "drains"
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         host = dice.pick(model.setup.workers)
         yield from (ending(name) for name, each in model.containers.items() if each.host == host)
-        yield f"{self.verb} {host} {dice.pick(['leave', 'evict'])}"
+        yield f"{self.verb} {host} {dice.pick(['leave', 'evict', 'return'])}"
 
-    def expect(self, model: Model, host: str, _how: str) -> None:
+    def expect(self, model: Model, host: str, how: str) -> None:
         require(not model.faults and host not in model.setup.manager_hosts)
         require(all(each.host != host for each in model.containers.values()))
         require((host, "worker") not in model.setup.spared)
+        if how == "return":
+            require_calm(model)
         model.drained.pop(host, None)
-        model.changes.removed.add(host)
+        model.changes.rejoined.add(host)
+        if how != "return":
+            model.changes.removed.add(host)
         model.changes.evicted.add(host)
 
     def perform(self, swarm: Swarm, host: str, how: str) -> None:
+        if how == "return":
+            self._return(swarm, host)
+            return
         if how == "evict":
             swarm.command("node", "rm", "--force", host)
             swarm.attempt("swarm", "leave", on=host)  # fails if the worker has learned of its removal
@@ -64,6 +74,21 @@ class Rejoin(Action):
             swarm.command("swarm", "leave", on=host)
             swarm.command("node", "rm", "--force", host)
         self._join(swarm, host)
+
+    def _return(self, swarm: Swarm, host: str) -> None:
+        from tests.explore.driver import volumes
+
+        swarm.settle()
+        (old,) = self._ids(swarm, host)
+        with volumes.resuming(swarm, host):
+            swarm.command("swarm", "leave", on=host)
+            self._join(swarm, host)
+            swarm.command("node", "update", "--accept-name", *self._ids(swarm, host) - {old})
+        swarm.command("node", "rm", "--force", old)
+
+    def _ids(self, swarm: Swarm, host: str) -> set[str]:
+        rows = map(str.split, swarm.command("node", "ls", "--format={{.ID}} {{.Hostname}}").splitlines())
+        return {each[0] for each in rows if each[-1] == host}
 
     def _join(self, swarm: Swarm, host: str) -> None:
         token = swarm.command("swarm", "join-token", "-q", "worker").strip()

@@ -28,6 +28,10 @@ class _Outage(Action):
         require(not model.setup.soak)  # a boot would erase the leaks that a soak looks for
         require(not (model.setup.engine and host == ENGINE_HOST))  # a boot starts no engine
         require(not (model.setup.unable and host == UNABLE_HOST))  # a boot mounts its cgroups
+        changes = model.changes
+        if isinstance(self, ShutDown) or host in changes.shutdowns:
+            may_be_unheard = model.faults or changes.faults or changes.evicted or changes.rotating_root
+            changes.shutdowns[host] = host in model.setup.remote_workers and not may_be_unheard
         model.faults.append(Fault(Kind.OFF, host))
         model.changes.rebooted.add(host)
         for name in _containers_on(model, host):

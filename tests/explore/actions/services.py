@@ -16,6 +16,7 @@ from tests.explore.model.state import (
     OUTSIDE_ADDRESS,
     PORT_KEYS,
     SERVICES,
+    SLOT,
     STACK,
     TARGET_PORTS,
     Model,
@@ -25,6 +26,7 @@ from tests.explore.model.state import (
     host_address,
     require,
 )
+from tests.explore.model.volumes import unused
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
@@ -58,6 +60,14 @@ def draw_addresses(dice: Dice, model: Model, network: str, serial: int = 0) -> s
     free = [each for each in candidates(model.networks[network]) if is_free(model, network, each, serial)]
     chosen = with_pair(model.networks[network], dice.pick(free)) if free else ()
     return "".join(f",{address_field(each)}" for each in chosen)
+
+
+def new_volume(model: Model) -> str:
+    return f"data{model.serial + 1}"
+
+
+def mount(volume: str) -> str:
+    return f"--mount=source={volume},target={DATA_FOLDER}"
 
 
 # Each aspect returns the options of `service update` that change it at random.
@@ -178,6 +188,9 @@ def _apply(service: Service, words: Sequence[str]) -> None:
         elif option == "replicas":
             require(service.replicas is not None)
             service.replicas = int(value)
+        elif option == "mount":
+            service.volume = fields(value.removesuffix(",readonly"))["source"]
+            service.readonly = value.endswith(",readonly")
         elif option == "check-often":
             service.checks_port = service.checks_often = True
         elif option in _SETTINGS:
@@ -187,7 +200,6 @@ def _apply(service: Service, words: Sequence[str]) -> None:
 
 _SETTINGS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "mode": ("replicas", lambda value: None if value.startswith("global") else 1),
-    "mount": ("volume", lambda value: fields(value)["source"]),
     "stateful": ("stateful", lambda _: True),
     "no-stateful": ("stateful", lambda _: False),
     "update-order": ("start_first", lambda value: value == "start-first"),
@@ -282,9 +294,7 @@ class CreateService(Action):
             words.append("--limit-pids=1000")
         words += ["--update-parallelism=0"] * dice.chance(0.7)
         if dice.chance(0.4, "volumes"):
-            words.append(
-                f"--mount=source=data-{name}{dice.pick(['', '{{.Task.Slot}}'])},target={DATA_FOLDER}"
-            )
+            words.append(mount(dice.pick([new_volume(model), f"{new_volume(model)}-{SLOT}", *unused(model)])))
             words += ["--stateful"] * bool(service.replicas and dice.chance(0.4, "stateful"))
         words += [f"--restart-{dice.pick(_RESTART_POLICIES)}"] * dice.chance(0.3, "restart limits")
         words += ["--update-order=start-first"] * (dice.chance(0.3) and "--stateful" not in words)
@@ -296,12 +306,16 @@ class CreateService(Action):
         model.changes.edited.add(name)
         model.changes.replaced.add(name)
 
-    def perform(self, swarm: Swarm, name: str, *words: str) -> None:
-        task = swarm.journal.task_arguments(name, new_service(swarm.model.copy(), words), swarm.program)
+    def perform(self, swarm: Swarm, name: str, *words: str) -> dict[str, int]:
+        from tests.explore.driver import volumes
+
+        service = new_service(swarm.model.copy(), words)
+        task = swarm.journal.task_arguments(name, service, swarm.program)
         task += map(str, TARGET_PORTS)
         given = [one for each in words for one in _CHECKS.get(each, [each])]
         given.append(f"--constraint=node.labels.{name}!=barred")  # for `service evict`
-        swarm.command("service", "create", "-d", f"--name={name}", *given, *_SHORT_WAITS, *task)
+        output = swarm.transcript("service", "create", "-d", f"--name={name}", *given, *_SHORT_WAITS, *task)
+        return volumes.check_warning(swarm, service, output)
 
 
 def draw_replacement(dice: Dice, model: Model, words: str) -> tuple[str, list[str]]:

@@ -14,14 +14,17 @@ from tests.explore.actions.services import (
     _store,
     draw_addresses,
     draw_mesh_port,
+    mount,
     new_service,
+    new_volume,
 )
-from tests.explore.model.state import ALIASES, STACK, Model, Port, Service, require
+from tests.explore.model.state import ALIASES, SLOT, STACK, Model, Port, Service, require
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
 
 _OPTIONS: Final = ("--network", "--replicas", "--allow-from", "--publish", "--revision")
+_DATA_OPTIONS: Final = ("--mount", "--stateful")
 
 
 def _members(model: Model) -> list[str]:
@@ -36,7 +39,7 @@ def _entries(words: Sequence[str]) -> dict[str, list[str]]:
         if word in ALIASES:
             entries[word] = []
         elif word != "--prune":
-            require(entries and word.partition("=")[0] in _OPTIONS)
+            require(entries and word.partition("=")[0] in _OPTIONS + _DATA_OPTIONS)
             entries[list(entries)[-1]].append(word)
     return entries
 
@@ -51,6 +54,9 @@ def _draw_entry(dice: Dice, model: Model, key: str) -> list[str]:
         "--publish": draw_mesh_port(dice, model) if dice.chance(0.5, "ports") else "",
         "--revision": dice.randint(1, 9),
     }
+    if dice.chance(0.3, "volumes"):
+        drawn["--mount"] = mount(new_volume(model) + key).removeprefix("--mount=")
+        drawn["--stateful"] = "true" * dice.chance(0.6, "stateful")
     if old := _entries(model.stack_file).get(key):
         changed = dice.sample(_OPTIONS, dice.randint(0, 2))
         drawn = dict(each.split("=", 1) for each in old) | {each: drawn[each] for each in changed}
@@ -94,10 +100,11 @@ def _expect_service(model: Model, key: str, given: Sequence[str]) -> None:
     words += f"--label=com.docker.stack.namespace={STACK}", "--check-port", "--update-parallelism=0"
     new = new_service(model.copy(), words)
     require(len(new.networks) == 1 and all(each == Port(each.target) for each in new.ports.values()))
+    require(SLOT not in new.volume and not new.readonly and (new.volume or not new.stateful))
     if (old := model.services.get(name)) is None:
         CreateService().expect(model, name, *words)
         return
-    require(old.stack == STACK)
+    require(old.stack == STACK and old.volume == new.volume)
     new = replace(new, serial=old.serial, forced=model.next_serial() if _differ(old, new) else old.forced)
     if new != old:
         _store(model, name, new)
@@ -129,6 +136,47 @@ class Redeploy(Deploy):
         with stacks.keeping_tasks(swarm):
             super().perform(swarm, *swarm.model.stack_file)
         return {"unchanged deploys": 1}
+
+
+class Rename(Deploy):
+    """`stack rename [--prune]` deploys the last file with the other name for its only service.
+
+    Without --prune, the new stateful service must wait until this action removes the old one.
+    """
+
+    verb, weight = "stack rename", 3
+
+    def draw(self, dice: Dice, _model: Model) -> Iterator[str]:
+        yield self.verb + " --prune" * dice.chance(0.5)
+
+    def _renamed(self, model: Model) -> tuple[str, str, list[str]]:
+        """Return the service's old and new name, and the new file."""
+        require(len(entries := _entries(model.stack_file)) == 1)
+        ((old, given),) = entries.items()
+        (new,) = set(ALIASES) - {old}
+        return f"{STACK}_{old}", f"{STACK}_{new}", [new, *given]
+
+    def expect(self, model: Model, *prune: str) -> None:
+        require_calm(model)
+        old, new, words = self._renamed(model)
+        require(old in _members(model) and new not in model.services)
+        services = [model.services[old]]
+        super().expect(model, *prune, *words)
+        if not prune:
+            services.append(model.services[new])
+            require(all(each.is_pinned and each.replicas == 1 for each in services))
+            RemoveService().expect(model, old)
+
+    def perform(self, swarm: Swarm, *prune: str) -> dict[str, int]:
+        from tests.explore.driver import volumes
+
+        old, new, words = self._renamed(swarm.model)
+        swarm.settle()
+        super().perform(swarm, *prune, *words)
+        if not prune:
+            volumes.await_refusal(swarm, "stateful_tasks_have_no_twins", new, 0, old)
+            swarm.command("service", "rm", old)
+        return {"renames": 1, "twins refused": int(not prune)}
 
 
 class RemoveStack(Action):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from tests.explore.driver import waits
+from tests.explore.driver import volumes, waits
 from tests.explore.driver.swarm import Swarm
 from tests.explore.model.slots import running_during_silence
 
@@ -52,7 +52,10 @@ def _miscounts(swarm: Swarm, name: str, silent: set[str]) -> Iterator[str]:
 def await_departure(swarm: Swarm, host: str, names: Iterable[str], command: str) -> None:
     """Run a command that bars these services from a host. Wait until they have left, or wait for it."""
     present = {each.owner for each in swarm.settle().endpoints if each.host == host}.intersection(names)
-    swarm.command(*command.split())
+    if "--availability=drain" in command:
+        volumes.vacate(swarm, host, *command.split())
+    else:
+        swarm.command(*command.split())
     force = "--force" in command
 
     def problems() -> list[str]:

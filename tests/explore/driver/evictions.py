@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
-from tests.explore.driver import requests, waits
+from tests.explore.driver import requests, volumes, waits
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.visitor import is_running, tasks_of, visitor
@@ -27,7 +27,7 @@ def drain(swarm: Swarm, host: str) -> dict[str, int]:
     moving = [name for name, each in swarm.model.services.items() if each.replicas]
 
     def change() -> None:
-        swarm.command("node", "update", host, "--availability=drain", "--wait")
+        volumes.vacate(swarm, host, "node", "update", host, "--availability=drain", "--wait")
         staying = [f"{each} still runs" for each in swarm.journal.alive() if each.host == host]
         require_none("drains_are_awaited", [*staying, *_unmoved(swarm, host, moving)])
 
@@ -36,7 +36,7 @@ def drain(swarm: Swarm, host: str) -> dict[str, int]:
 
 def vacate(swarm: Swarm, host: str, change: Callable[[], None]) -> dict[str, int]:
     """Make a change that drains a worker, and then takes it off all networks."""
-    moving = [name for name, each in swarm.model.services.items() if each.replicas]
+    moving = [name for name, each in swarm.model.services.items() if each.replicas and not each.is_pinned]
     return _watch(swarm, host, moving, change, lambda each: host not in (each.source.host, each.via))
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from tests.explore.model.slots import Run, Slot
+from tests.explore.model.slots import Copy, Run, Slot
 from tests.explore.model.state import DATA_FOLDER, Service
 
 _RECORDER: Final = Path(__file__).with_name("recorder.py").read_text()
@@ -27,15 +27,18 @@ class Journal:
         self._runs: list[Run] = []
         self._open: dict[Run, socket.socket] = {}
         self._finished: set[int] = set()
+        self.removed: set[Copy] = set()
+        """The copies that the operator has removed."""
         threading.Thread(target=self._serve, daemon=True).start()
 
     def task_arguments(self, name: str, service: Service, program: str) -> list[str]:
         """Return the end of a `service create` command whose tasks report here, and then run the program."""
+        data = f"{DATA_FOLDER}/writers {'ro' if service.readonly else 'rw'} {service.volume}"
         return [
             f"--mount=type=bind,source={self._folder},target=/mnt,readonly",  # a writable one forbids extras
             f"--env=SLOT={name} {service.serial} {{{{.Task.Slot}}}}",
             "--env=NODE={{.Node.Hostname}} {{.Node.ID}}",
-            f"--env=DATA={DATA_FOLDER if service.volume else ''}",
+            f"--env=DATA={data if service.volume else ''}",
             f"--env=SLOW_STOP={'1' if service.volume or service.stateful else ''}",
             *("host", "/usr/bin/python3", "-ISc", _RECORDER + program),
         ]
@@ -62,7 +65,7 @@ class Journal:
 
     def clear(self) -> None:
         with self._lock:
-            self._runs, self._finished = [], set()
+            self._runs, self._finished, self.removed = [], set(), set()
 
     def _serve(self) -> None:
         while True:
@@ -75,13 +78,17 @@ class Journal:
                 sock.close()
 
     def _add(self, sock: socket.socket, task: str, *words: str) -> None:
-        name, serial, number, host, node, *writers = words
+        name, serial, number, host, node, *data = words
+        volume, *writers = data or [""]
         slot = Slot(name, int(serial), number)
         with self._lock:
             self._close_ended()
             beside = tuple(each for each in self._open if each.slot == slot)
             others = len({each.slot for each in self._open if each.slot.serial == slot.serial} - {slot})
-            run = Run(task, slot, host, node, time.monotonic(), tuple(writers), beside, others)
+            sharers = tuple(each for each in self._open if volume and each.copy == (host, volume))
+            run = Run(
+                task, slot, host, node, time.monotonic(), tuple(writers), beside, others, volume, sharers
+            )
             self._runs.append(run)
             self._open[run] = sock
             self._release_jobs()

@@ -1,4 +1,4 @@
-"""The start of every task's program: it writes to its volume, and reports to the journal.
+"""The start of every task's program: it adds its ID to its volume, and reports the content to the journal.
 
 The connection stays open, so the journal sees the process end, however that happens.
 Tasks get this text as an argument, followed by server.py or by a job's wait.
@@ -16,15 +16,18 @@ def stop_slowly(*_):
     os._exit(0)
 
 
-task, slot, writers = os.environ["SWARMNET_TASK_ID"], os.environ["SLOT"], ""
+task, slot, data = os.environ["SWARMNET_TASK_ID"], os.environ["SLOT"], ""
 if os.environ["SLOW_STOP"]:
     signal.signal(signal.SIGTERM, stop_slowly)
-if folder := os.environ["DATA"]:
-    with open(f"{folder}/{slot}", "a+") as file:
-        file.write(f"{task} ")
-        file.seek(0)
-        writers = file.read()
+if os.environ["DATA"]:
+    path, mode, data = os.environ["DATA"].split()
+    if mode == "rw":
+        with open(path, "a") as file:
+            file.write(f" {task}")
+    if os.path.exists(path):
+        with open(path) as file:
+            data += file.read()
 print("started", task, flush=True)
 journal = socket.socket(socket.AF_UNIX)
 journal.connect("/mnt/socket")
-journal.sendall(f"{task} {slot} {os.environ['NODE']} {writers}\n".encode())
+journal.sendall(f"{task} {slot} {os.environ['NODE']} {data}\n".encode())

@@ -16,7 +16,7 @@ from swarmnet.cli.lab import cluster
 from swarmnet.cli.lab.daemons import Daemon
 from swarmnet.core.compat.version import CURRENT
 
-PREVIOUS: Final = "0.5.0"
+PREVIOUS: Final = "0.6.0"
 _PATH_FILE: Final = "previous-release"
 _INSTALLING: Final = threading.Lock()
 
@@ -28,7 +28,7 @@ def install(logs: Path) -> None:
 
 
 def form_swarm(swarm: Swarm) -> None:
-    """Replace the lab's idle daemons, and join them. The release's own lab lacks the newer faults."""
+    """Replace the lab's idle daemons with the release's, and join them."""
     lab, daemons = swarm.lab, sorted(swarm.model.outdated)
     for host, kind in daemons:
         lab.kill(host, daemon=kind)

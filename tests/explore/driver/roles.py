@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.explore.driver import evictions, waits
+from tests.explore.driver import evictions, volumes, waits
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.swarm import Swarm
 
@@ -30,7 +30,7 @@ def demote(swarm: Swarm, host: str) -> None:
 def _change(swarm: Swarm, host: str, verb: str, *, idle: str) -> None:
     """Change the role, and wait until the host's other daemon has taken over the same node."""
     id_ = _view(swarm, host).node.meta.id
-    swarm.command("node", verb, host)
+    volumes.vacate(swarm, host, "node", verb, host)  # a manager has no tasks to name
 
     def unfinished() -> list[str]:
         view = _view(swarm, host)

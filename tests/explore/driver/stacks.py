@@ -12,7 +12,7 @@ from tests.explore.actions.services import PORT_CHECK
 from tests.explore.driver import requests
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.swarm import Swarm
-from tests.explore.model.state import STACK, TARGET_PORTS, Service
+from tests.explore.model.state import DATA_FOLDER, STACK, TARGET_PORTS, Service
 
 
 def deploy(swarm: Swarm, services: dict[str, Service], *, prune: bool) -> None:
@@ -22,7 +22,9 @@ def deploy(swarm: Swarm, services: dict[str, Service], *, prune: bool) -> None:
 
 def write(swarm: Swarm, entries: dict[str, dict]) -> Path:
     networks = {name: {"external": True} for each in entries.values() for name in each["networks"]}
-    content = {"services": entries, "networks": networks}
+    mounts = (one for each in entries.values() for one in each.get("volumes", ()) if one["type"] == "volume")
+    volumes = {each["source"]: {"name": each["source"]} for each in mounts}
+    content = {"services": entries, "networks": networks, "volumes": volumes}
     (file := swarm.lab.folder / "stack.yml").write_text(json.dumps(content).replace("$", "$$"))
     return file
 
@@ -51,17 +53,19 @@ def _entry(swarm: Swarm, name: str, service: Service) -> dict[str, object]:
     mount = fields(dict(given)["mount"].removesuffix(",readonly"))
     check = {option.removeprefix("health-").replace("-", "_"): value for option, value in options(PORT_CHECK)}
     sources = ["/" * each[0].isalpha() + each for each in sorted(service.allow_from)]
+    labels = {"swarmnet.allow-from": sources, "swarmnet.stateful": service.stateful}
+    data = {"type": "volume", "source": service.volume, "target": DATA_FOLDER}
     return {
         "image": "host",
         "command": [*arguments[image_at + 1 :], *map(str, TARGET_PORTS)],
         "environment": [f"REVISION={service.revision}", *(e for option, e in given if option == "env")],
-        "volumes": [mount | {"read_only": True}],
+        "volumes": [mount | {"read_only": True}, *[data] * bool(service.volume)],
         "networks": dict.fromkeys(service.networks, _address_keys(service.fixed)),  # there is only one
         "ports": [f"{key.number}:{each.target}/{key.protocol}" for key, each in service.ports.items()],
         "healthcheck": {"test": check.pop("cmd"), **check},
         "deploy": {
             "replicas": service.replicas,
-            "labels": {"swarmnet.allow-from": sources} if sources else {},
+            "labels": {key: value for key, value in labels.items() if value},
             "placement": {"constraints": [f"node.labels.{name}!=barred"]},
             "restart_policy": {"delay": "1s"},
             "update_config": {"parallelism": service.parallelism, "monitor": "1s"},

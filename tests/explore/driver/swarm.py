@@ -99,11 +99,19 @@ class Swarm:
 
     def command(self, *words: str, on: str = "") -> str:
         """Run a command that the manual accepts, and return its output."""
+        return self._succeed(*words, on=on).out
+
+    def transcript(self, *words: str) -> str:
+        """Run a command that the manual accepts, and return its output and its warnings."""
+        result = self._succeed(*words)
+        return result.out + result.err
+
+    def _succeed(self, *words: str, on: str = "") -> Result:
         self._await_leader()
         result = self.attempt(*words, on=on)
         if result.status:
             raise Stuck("commands_succeed", f"swarmnet {' '.join(words[:2])}: {result.err.strip()}")
-        return result.out
+        return result
 
     def shell(self, host: str, script: str) -> str:
         done = self.lab.run(host, ["sh", "-ec", script])

@@ -72,7 +72,6 @@ def xdp_frames_stay_inside(evidence: Evidence) -> Iterator[str]:
     tasks = [
         e for e in placement.endpoints if e.owner != ATTACHED and not is_internal(model, list(e.addresses))
     ]
-    tasks = [each for each in tasks if (each.host, "worker") not in model.outdated]  # 0.5.0 lets them out
     if model.setup.emulated or not tasks:
         return
     with inside(placement.hosts[0].namespace):

@@ -133,7 +133,7 @@ def flows_are_kept(evidence: Evidence) -> Iterator[str]:
 def flows_are_recorded(evidence: Evidence) -> Iterator[str]:
     """Each new flow under `learn` or `enforce` is listed with its ends, port and verdict."""
     model = evidence.round.model  # a soak would count the ever new flows as a leak
-    wanted = {} if model.setup.soak or model.outdated or _may_lose(evidence) else dict(_knocks(evidence))
+    wanted = {} if model.setup.soak or _may_lose(evidence) else dict(_knocks(evidence))
     evidence.knocks = list(wanted)
     evidence.counts["flows judged"] += len(wanted)
     for each in wanted:

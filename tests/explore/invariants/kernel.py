@@ -69,7 +69,7 @@ def hosts_keep_their_timeouts(evidence: Evidence) -> Iterator[str]:
     setup = evidence.swarm.model.setup
     for host in () if setup.emulated else setup.workers:
         found = evidence.swarm.shell(host, "cat /proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
-        if int(found) != 60 and (host, "worker") not in evidence.swarm.model.outdated:
+        if int(found) != 60:
             yield f"{host} tracks all half-closed connections for {int(found)} s"
 
 

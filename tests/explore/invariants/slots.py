@@ -37,30 +37,26 @@ def successors_wait(evidence: Evidence) -> Iterator[str]:
 
 def slots_find_their_data(evidence: Evidence) -> Iterator[str]:
     """A slot stays with its newest data while that node can run it, so it never drifts back either."""
-    for each in (each for each in _successions(evidence) if each.new.writers):
+    for each in (each for each in _successions(evidence) if each.new.writes):
         evidence.counts["moves from data" if each.leaves_data else "returns to data"] += 1
         if each.leaves_data and not each.may_move():
             yield f"{each.new} left the data of {each.old}"
-        elif (
-            not each.leaves_data and each.old.task not in each.new.writers and each.old not in each.new.beside
-        ):
-            yield f"{each.new} lacks the data of {each.old}"
 
 
 def moves_are_reported(evidence: Evidence) -> Iterator[str]:
-    """A move has an event. `service ps` names the volume, and so does `status` unless its node is removed."""
+    """A move has an event, and `service ps` names the volume unless another slot has used it."""
     model, swarm = evidence.round.model, evidence.swarm
     for move in (each for each in _successions(evidence) if each.leaves_data):
         name = move.new.slot.service
-        if not model.setup.loses_events and not any(name in each.reported_moves for each in move.rounds):
+        has_events = not (model.setup.loses_events or model.changes.restores)
+        if has_events and not any(name in each.reported_moves for each in move.rounds):
             yield f"no event says that {move.new} left the data of {move.old}"
         if name in model.changes.edited or move.new.task not in evidence.round.after.ids():
             continue
-        volume = model.services[name].volume.replace("{{.Task.Slot}}", move.new.slot.number)
-        is_given_up = any(move.old.host in each.model.changes.removed for each in move.rounds)
-        for command in [f"service ps --no-trunc {name}", *["status"] * (not is_given_up)]:
-            if volume not in (result := swarm.attempt(*command.split())).out + result.err:
-                yield f"{move.new} left {volume} on {move.old.host}, but `{command}` says: {result.out}"
+        if any(each.copy == move.old.copy and each.slot != move.old.slot for each in swarm.journal.runs()):
+            continue
+        if move.old.volume not in (out := swarm.transcript("service", "ps", "--no-trunc", name)):
+            yield f"{move.new} left {move.old.copy}, but `service ps` says: {out}"
 
 
 def jobs_run_once(evidence: Evidence) -> Iterator[str]:

@@ -115,8 +115,6 @@ class Round:
         """Yield what follows when a worker is marked down."""
         since = self.may_be_down_from(host)
         yield (down := Cause(Change.DOWN, since, since, self.applied, host))
-        if self.models[0].outdated:
-            yield replace(down, what=Change.EVICTION)
         for life in self.lives.values():
             changes = self.model.changes
             is_unwanted = life.owner in changes.replaced or (life.owner, host) in changes.barred
@@ -141,9 +139,9 @@ class Round:
     def may_replace(self, name: str, host: str) -> bool:
         """Report whether the host was down, and another could take over a task of the service or job."""
         for model in self.models if host in self.down else ():
-            if model.outdated:  # docs/upgrade.md, "While older nodes remain"
-                return True
             service = model.workloads.get(name)
+            if service and self.model.awaits_boot(service, host):
+                continue
             if service and service.replicas is not None and not service.stateful:
                 others = set(model.eligible(service)) - {host}
                 holds_ports = (

@@ -67,7 +67,7 @@ def leases(steps: Sequence[Step], now: float) -> set[tuple[str, str]]:
 def explains(round_: Round, scope: str, reason: str) -> bool:
     """Report whether the round can have caused an unscheduled rotation with this reason."""
     changes, lines = round_.model.changes, [each.line for each in round_.steps]
-    if changes.restores or round_.models[0].outdated:
+    if changes.restores:
         return True
     if reason == "requested":
         return bool(changes.rotated & {"", scope}) or any(each.startswith("fence") for each in lines)

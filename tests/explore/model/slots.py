@@ -1,4 +1,4 @@
-"""When a slot may run twice, move or run again, judged by what its tasks recorded (docs/services.md)."""
+"""When a slot may run twice, move or run again, judged by what its tasks recorded (docs/volumes.md)."""
 
 from __future__ import annotations
 
@@ -17,6 +17,14 @@ class Slot(NamedTuple):
     """The node's ID for a global service."""
 
 
+class Copy(NamedTuple):
+    host: str
+    volume: str
+
+    def __str__(self) -> str:
+        return f"{self.volume} on {self.host}"
+
+
 @dataclass(frozen=True, eq=False)
 class Run:
     """A task's process."""
@@ -28,11 +36,26 @@ class Run:
     """The node's ID, which changes when the host joins again."""
     started: float
     writers: tuple[str, ...] = ()
-    """The tasks of the slot whose data it found in its volume."""
+    """The tasks of any service whose data it found in its volume, in the order of their writes."""
     beside: tuple[Run, ...] = ()
     """The processes of the slot that were alive when it started."""
     other_slots: int = 0
     """The number of the service's other slots that had a process then."""
+    volume: str = ""
+    sharers: tuple[Run, ...] = ()
+    """The processes that had its copy of the volume when it started."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.slot.service}.{self.slot.number}"
+
+    @property
+    def copy(self) -> Copy:
+        return Copy(self.host, self.volume)
+
+    @property
+    def writes(self) -> bool:
+        return self.task in self.writers
 
     def __str__(self) -> str:
         return f"{self.slot.service}.{self.slot.number[:5]}@{self.host} ({self.task})"
@@ -51,17 +74,19 @@ class Succession:
 
     @property
     def leaves_data(self) -> bool:
-        return self.old.node != self.new.node and bool(self.new.writers)
+        return self.old.host != self.new.host and self.new.writes
 
     def may_move(self) -> bool:
         """Report whether the old run's node was removed, or was down or unfit for a movable slot."""
         host = self.old.host
         if any(host in model.changes.removed for model, _ in self.specs()):
             return True
-        was_down = any(host in each.down for each in self.rounds)
+        outages = [each.model for each in self.rounds if host in each.down]
         return any(
-            not service.stateful and (was_down or _may_be_unfit(model, self.new.slot.service, host))
+            not all(each.awaits_boot(service, host) for each in outages)
+            or _may_be_unfit(model, self.new.slot.service, host)
             for model, service in self.specs()
+            if not service.stateful
         )
 
     def may_repeat_job(self) -> bool:
@@ -75,10 +100,10 @@ class Succession:
 
 
 def _may_be_unfit(model: Model, name: str, host: str) -> bool:
-    service, changes = model.services[name], model.changes
+    service, changes = model.workloads[name], model.changes
     # A new host port, or a slot that returns after scaling, may find the port taken.
     may_lack_port = service.has_host_port and name in changes.edited
-    had_to_leave = host in changes.drained or (name, host) in changes.barred
+    had_to_leave = host in changes.drained | changes.evicted or (name, host) in changes.barred
     return may_lack_port or had_to_leave or host not in model.eligible(service)
 
 
@@ -148,6 +173,7 @@ def running_during_silence(model: Model, service: Service, hosts: Sequence[str],
     if service.replicas is None:
         return len(others)
     runs_once = service.volume or service.fixed
-    if service.stateful or not others or (runs_once and model.setup.isolates_manager(silent)):
+    waits = service.stateful or all(model.awaits_boot(service, each) for each in silent)
+    if waits or not others or (runs_once and model.setup.isolates_manager(silent)):
         return sum(each not in silent for each in hosts)
     return min(service.replicas, len(others)) if service.has_host_port else service.replicas

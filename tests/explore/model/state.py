@@ -20,6 +20,7 @@ ROTATING_POOL: Final = "198.18.0.0/15"
 SERVICES: Final = ("sa", "sb", "sc", "sd")
 JOBS: Final = ("ja", "jb")
 DATA_FOLDER: Final = "/srv"
+SLOT: Final = "{{.Task.Slot}}"
 NETWORKS: Final = ("n1", "n2", "n3")
 CONTAINERS: Final = ("b1", "b2", "b3")
 DOCKER_CONTAINERS: Final = ("d1", "d2", "d3", "d4")
@@ -177,6 +178,8 @@ class Service:
     """The name of the secret and of the config that the tasks have."""
     volume: str = ""
     """The name of the local volume at DATA_FOLDER."""
+    readonly: bool = False
+    is_job: bool = False
     stateful: bool = False
     start_first: bool = False
     parallelism: int = 1
@@ -204,6 +207,18 @@ class Service:
         """True if each slot waits for the node that has its data."""
         return self.stateful and bool(self.volume)
 
+    @property
+    def has_volume_per_slot(self) -> bool:
+        return SLOT in self.volume
+
+    @property
+    def joins_writer(self) -> bool:
+        """True if the tasks go to the copy that another service uses."""
+        return self.replicas is not None and (self.is_job or (self.readonly and self.replicas == 1))
+
+    def volume_of(self, slot: str) -> str:
+        return self.volume.replace(SLOT, slot)
+
     def waits_for_drained(self, *, force: bool) -> bool:
         """Report whether a slot waits for a drained node. A forced drain confirms no task's end."""
         return self.is_pinned or (force and self.stateful and self.replicas is not None)
@@ -221,6 +236,15 @@ class Container:
     @property
     def ports(self) -> dict[PortKey, Port]:
         return {key: Port(host_mode=True) for key in self.networks.values() if key}
+
+
+class Copies(StrEnum):
+    """How many copies a volume may have. Only the journal knows where they are."""
+
+    ONE = "one"
+    PER_SLOT = "one for each slot of its service"
+    ANY = "any number"
+    RETIRED = "removed, or with copies that no task has reported; no new service may mount it"
 
 
 class EngineState(StrEnum):
@@ -277,7 +301,10 @@ class Changes:
     """The workers that lost all their networks, by leaving the swarm or by a forced drain."""
     removed: set[str] = field(default_factory=set)
     """The workers that the operator gave up with `node rm`."""
+    rejoined: set[str] = field(default_factory=set)
     rebooted: set[str] = field(default_factory=set)
+    shutdowns: dict[str, bool] = field(default_factory=dict)
+    """The hosts that shut down in order, and whether the leader is sure to know that."""
     faults: set[Fault] = field(default_factory=set)
     """The faults at any time."""
     ports: set[PortKey] = field(default_factory=set)
@@ -347,9 +374,18 @@ class Model:
     """The faults of links and hosts in earlier rounds."""
     promoted: str = ""
     """The worker that is a manager for now."""
+    is_locked: bool = False
     backup: Backup | None = None
     key_period_s: int = 12 * 3600
     upgraded: set[tuple[str, str]] = field(default_factory=set)
+    volumes: dict[str, Copies] = field(default_factory=dict)
+    """All volumes that were ever mounted. They outlive services and restores."""
+    undecided: set[str] = field(default_factory=set)
+    """The services that may wait for `volume choose`."""
+
+    @property
+    def has_waiting_slots(self) -> bool:
+        return bool(self.undecided or (self.promoted and any(e.is_pinned for e in self.services.values())))
 
     @property
     def outdated(self) -> set[tuple[str, str]]:
@@ -362,6 +398,14 @@ class Model:
     @property
     def workloads(self) -> dict[str, Service]:
         return self.services | self.jobs
+
+    def users(self, volume: str) -> dict[str, Service]:
+        return {name: each for name, each in self.workloads.items() if each.volume == volume}
+
+    def awaits_boot(self, service: Service, host: str) -> bool:
+        """Report whether even a slot that is not stateful stays with its data while the host is down."""
+        is_announced = self.changes.shutdowns.get(host) and len(self.changes.faults) == 1
+        return bool(is_announced and service.volume and service.replicas == 1)
 
     def running_jobs(self) -> list[str]:
         return [each for each in self.jobs if each not in self.finished]
@@ -484,7 +528,7 @@ class Model:
     def _validate_addresses(self) -> None:
         require(len(self.holders()) == sum(len(each.fixed) for each in self.services.values()))
         for each in (each for each in self.services.values() if each.fixed):
-            require(each.may_fix_addresses and not self.outdated)
+            require(each.may_fix_addresses)
             self.changes.fixed |= dict.fromkeys(each.fixed, each.serial)
         for name, network in self.networks.items():
             network.was_used |= any(name in e.networks for e in (self.workloads | self.containers).values())

@@ -1,0 +1,80 @@
+"""Actions on volumes (docs/volumes.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from tests.explore.actions.action import Action, Dice, require_calm
+from tests.explore.actions.services import UpdateService, draw_replacement, mount, new_volume
+from tests.explore.model.state import SLOT, Copies, Model, require
+from tests.explore.model.volumes import unused
+
+if TYPE_CHECKING:
+    from tests.explore.driver.swarm import Swarm
+
+
+class RemoveVolume(Action):
+    """`volume rm NAME` removes all copies of a volume that no service mounts."""
+
+    verb, weight, feature = "volume rm", 1, "volumes"
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        yield f"{self.verb} {dice.pick(unused(model))}"
+
+    def expect(self, model: Model, volume: str) -> None:
+        require_calm(model)
+        require(volume in unused(model) and SLOT not in volume)
+        require(not model.changes.faults and not model.changes.evicted and not model.drained)
+        model.volumes[volume] = Copies.RETIRED
+
+    def perform(self, swarm: Swarm, volume: str) -> None:
+        from tests.explore.driver import volumes
+
+        volumes.remove(swarm, volume)
+
+
+class ChooseCopy(Action):
+    """`volume choose SERVICE` follows a restore that brings back a stopped stateful slot.
+
+    If its volume has several copies, the slot must wait until this action has chosen the newest.
+    """
+
+    verb = "volume choose"
+
+    def expect(self, model: Model, name: str) -> None:
+        require(name in model.undecided)
+        model.undecided.remove(name)
+
+    def perform(self, swarm: Swarm, name: str) -> dict[str, int]:
+        from tests.explore.driver import volumes
+
+        return {"copies chosen": volumes.choose(swarm, name)}
+
+
+class Crowd(Action):
+    """`service crowd NAME` gives a stateful service more replicas than nodes, until the last one waits."""
+
+    verb, weight, feature = "service crowd", 1, "stateful"
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        words = f"--network=name={dice.pick(model.networks)} --stateful {mount(new_volume(model))}"
+        name, lines = draw_replacement(dice, model, words)
+        yield from (*lines, f"{self.verb} {name}")
+
+    def expect(self, model: Model, name: str) -> None:
+        require_calm(model)
+        require((service := model.services.get(name)) and service.is_pinned)
+        require(not service.has_volume_per_slot)
+        UpdateService().expect(model, name, f"--replicas={len(model.eligible(service))}")
+        model.previous.pop(name, None)
+
+    def perform(self, swarm: Swarm, name: str) -> dict[str, int]:
+        from tests.explore.driver import volumes
+
+        count = len(swarm.model.eligible(service := swarm.model.services[name]))
+        swarm.settle()
+        swarm.command("service", "update", "-d", name, f"--replicas={count + 1}")
+        volumes.await_refusal(swarm, "stateful_tasks_have_no_twins", name, count, service.volume)
+        swarm.command("service", "update", "-d", name, f"--replicas={count}")
+        return {"twins refused": 1}

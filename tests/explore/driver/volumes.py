@@ -1,0 +1,104 @@
+"""Commands on volumes, and checks of what the swarm says about them (docs/volumes.md)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from tests.explore.driver import waits
+from tests.explore.driver.failure import require_none
+from tests.explore.driver.swarm import Swarm
+from tests.explore.driver.visitor import tasks_of
+from tests.explore.model.slots import Copy
+from tests.explore.model.state import Service
+
+
+class Row(NamedTuple):
+    used_by: str
+    left_by: str
+
+
+def listing(swarm: Swarm) -> dict[Copy, Row]:
+    out = swarm.command("volume", "ls", "--format={{.Node}}|{{.Name}}|{{.LastUsedBy}}|{{.LeftBehindBy}}")
+    return {Copy(*cells[:2]): Row(*cells[2:]) for cells in (each.split("|") for each in out.splitlines())}
+
+
+def names(text: str, *words: str) -> bool:
+    return all(re.search(rf"(?<![\w-]){re.escape(each)}(?![\w-])", text) for each in words)
+
+
+def remove(swarm: Swarm, volume: str) -> None:
+    swarm.settle()
+    for copy in (each for each in listing(swarm) if each.volume == volume):
+        swarm.command("volume", "rm", f"--node={copy.host}", volume)
+        swarm.journal.removed.add(copy)
+
+
+def await_refusal(swarm: Swarm, invariant: str, name: str, running: int, *reason: str) -> None:
+    """Wait until the service has that many processes, and a task without a node that names the reason."""
+
+    def problems() -> list[str]:
+        alive = [str(each) for each in swarm.journal.alive() if each.slot.service == name]
+        require_none(invariant, [f"a task of {name} must wait, but it has {alive}"] * (len(alive) > running))
+        messages = [each.message for each in tasks_of(swarm, name) if not each.node_id]
+        is_right = len(alive) == running and any(names(each, *reason) for each in messages)
+        return [] if is_right else [f"{name} has {alive}, and must wait for {reason}, but says {messages}"]
+
+    waits.until_none(swarm, invariant, problems)
+
+
+def choose(swarm: Swarm, name: str) -> int:
+    """Choose the newest copy for a stopped slot if there are several, and return the number of choices."""
+    volume, invariant = swarm.model.services[name].volume_of("1"), "unclear_copies_are_chosen"
+    hosts = [each.host for each in swarm.journal.runs() if each.volume == volume and each.writes]
+    if len(set(hosts)) < 2:
+        return 0
+    await_refusal(swarm, invariant, name, 0, "volume choose", *hosts)
+    for command in ("status", f"service ps --no-trunc {name}"):
+        result = swarm.attempt(*command.split())
+        is_shown = names(text := result.out + result.err, "volume choose", *hosts)
+        require_none(invariant, [f"`{command}` does not list the copies: {text}"] * (not is_shown))
+    swarm.command("volume", "choose", f"--node={hosts[-1]}", volume, f"{name}.1")
+    return 1
+
+
+@contextmanager
+def resuming(swarm: Swarm, host: str) -> Iterator[None]:
+    """Wait until each stateful slot with data on the host has a new process there."""
+    pinned = [name for name, each in swarm.model.services.items() if each.is_pinned]
+    old = [each for each in swarm.journal.alive() if each.host == host and each.slot.service in pinned]
+    yield
+
+    def waiting() -> list[str]:
+        resumed = {each.slot for each in swarm.journal.alive() if each.host == host and each not in old}
+        return [f"{each} has no successor on its data" for each in old if each.slot not in resumed]
+
+    waits.until_none(swarm, "slots_find_their_data", waiting)
+
+
+def vacate(swarm: Swarm, host: str, *command: str) -> None:
+    """Drain or promote a settled node. The command must name what stays behind, and what stops."""
+    wanted = [
+        run.name if service.stateful else run.volume
+        for run in swarm.journal.alive()
+        if run.host == host and run.writes and (service := swarm.model.services[run.slot.service]).replicas
+        if service.stateful or swarm.model.fits_elsewhere(service, host)
+    ]
+    text = swarm.transcript(*command)
+    missing = [f"`{' '.join(command)}` does not name {e}: {text}" for e in wanted if not names(text, e)]
+    require_none("departures_name_their_data", missing)
+
+
+def check_warning(swarm: Swarm, service: Service, output: str) -> dict[str, int]:
+    """Check that the creation of a second writer, also by start-first, has warned of its volume."""
+    if not service.volume or service.readonly or service.has_volume_per_slot or swarm.model.outdated:
+        return {}
+    others = [each for each in swarm.model.users(service.volume).values() if not each.joins_writer]
+    if service.replicas != 1 or not (service.start_first or any(each.replicas for each in others)):
+        return {}
+    has_warned = names(output, "second writer", service.volume)
+    missing = [f"no warning of a second writer of {service.volume}: {output}"] * (not has_warned)
+    require_none("second_writers_are_reported", missing)
+    return {"second writers reported": 1}

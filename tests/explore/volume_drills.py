@@ -1,0 +1,108 @@
+"""Drills that take a volume through the everyday commands which could lose or hide its data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from tests.explore.actions.action import Dice
+from tests.explore.actions.containers import ending
+from tests.explore.actions.services import mount, new_volume
+from tests.explore.model.state import JOBS, SERVICES, Model
+
+
+def _free(dice: Dice, model: Model, count: int) -> tuple[list[str], list[str]]:
+    """Return names for services, and the lines that free them and activate all workers."""
+    names = sorted(dice.sample(SERVICES, len(SERVICES)), key=model.services.__contains__)[:count]
+    lines = [f"node update {each} --availability=active" for each in model.drained]
+    return names, lines + [f"service rm {each}" for each in names if each in model.services]
+
+
+def _create(dice: Dice, model: Model, name: str, options: str = "", suffix: str = "") -> str:
+    words = f"--network=name={dice.pick(model.networks)} {mount(new_volume(model))}{suffix} {options}"
+    return f"service create {name} {words}".strip()
+
+
+def _place(dice: Dice, model: Model, name: str, host: str, options: str = "") -> Iterator[str]:
+    """Yield the lines that start a service on a host, and then leave only its data to hold it there."""
+    rule = f"node.hostname=={host}"
+    yield _create(dice, model, name, f"--constraint={rule} {options}")
+    yield from ("settle", f"service update {name} --constraint-rm={rule}")
+
+
+def redeploy(dice: Dice, model: Model) -> Iterator[str]:
+    """Rename a stack's database, and then remove and deploy the stack, even while daemons restart."""
+    entry = f"--network=name={dice.pick(model.networks)} {mount(new_volume(model))} --stateful=true"
+    yield from (f"service rm {each}" for each in model.services if each not in SERVICES)
+    yield from (*_free(dice, model, 0)[1], f"stack deploy x {entry}")
+    yield from dice.sample(["stack rename", "stack rename --prune"], dice.randint(1, 2))
+    yield from ("check", "stack rm")
+    daemons = [f"{each} worker" for each in model.setup.workers] + ["m1 manager"]
+    away = dice.sample(daemons, dice.randint(0, 2))
+    yield from (f"kill {each}" for each in away)
+    yield from ["start m1 manager"] * ("m1 manager" in away)
+    yield f"stack deploy x {entry}"
+
+
+def inherit(dice: Dice, model: Model) -> Iterator[str]:
+    """Give a removed service's volume to a new one, after a move or against a constraint."""
+    (name,), lines = _free(dice, model, 1)
+    host = dice.pick(model.setup.workers)
+    yield from (*lines, *_place(dice, model, name, host), "check")
+    crash = [f"power-off {host}", f"silent {host}", "check"]
+    yield from dice.pick([[], [f"node maintain {host}", "check"], crash])
+    yield f"service rm {name}"
+    yield _create(dice, model, name, f"--constraint=node.hostname!={host}" * dice.chance(0.3))
+
+
+def share(dice: Dice, model: Model) -> Iterator[str]:
+    """Back up a volume beside a reader or a second writer, even while its service is stopped or away."""
+    (name, guest), lines = _free(dice, model, 2)
+    host, job, stateful = dice.pick(model.setup.remote_workers), dice.pick(JOBS), dice.chance(0.7)
+    yield from (*lines, *[f"job rm {job}"] * (job in model.jobs))
+    if dice.chance(0.4):
+        rule = f"--constraint=node.hostname=={host}"
+        yield from (_create(dice, model, name, rule + " --stateful" * stateful), "settle")
+        yield from (_create(dice, model, guest, rule), "settle", f"service update {name} --force")
+    else:
+        yield from _place(dice, model, name, host, "--stateful" * stateful)
+        absence = ["check", f"kill {host} worker", f"silent {host}"] * stateful
+        yield from dice.pick([[], [f"service update {name} --replicas=0", "settle"], absence])
+        yield _create(dice, model, guest, suffix=",readonly")
+    yield f"job create {job} --mode=replicated-job {mount(new_volume(model))}{',readonly' * dice.chance(0.5)}"
+    yield from ("check", f"job rm {job}", f"service rm {guest}")
+
+
+def come_back(dice: Dice, model: Model) -> Iterator[str]:
+    """Take a database's host out of the swarm, or make it a manager, and return it."""
+    (name,), lines = _free(dice, model, 1)
+    host = dice.pick(model.setup.remote_workers)
+    yield from (ending(name) for name, each in model.containers.items() if each.host == host)
+    yield from (*lines, *_place(dice, model, name, host, "--stateful"), "settle")
+    rejoin = [f"node rejoin {host} return"]
+    yield from dice.pick([rejoin, rejoin, [f"node promote {host}", f"node demote {host}"]])
+
+
+def reboot(dice: Dice, model: Model) -> Iterator[str]:
+    """Keep a single replica's host shut down until it is marked down."""
+    (name,), lines = _free(dice, model, 1)
+    host = dice.pick(model.setup.remote_workers)
+    yield from (*lines, *_place(dice, model, name, host), "check")
+    yield from (f"shutdown {host}", f"silent {host}", "wait 3")
+
+
+def restore(dice: Dice, model: Model) -> Iterator[str]:
+    """Restore the swarm to before a database moved or stopped."""
+    (name,), lines = _free(dice, model, 1)
+    old, new = dice.sample(model.setup.workers, 2)
+    update, rule, stops = f"service update {name}", f"node.hostname=={new}", dice.chance(0.6)
+    yield from (*lines, *_place(dice, model, name, old, "--stateful"), "check", "swarm backup")
+    if not stops or dice.chance(0.8):
+        yield from (f"{update} --no-stateful --constraint-add={rule}", "settle")
+    yield from (f"{update} --replicas=0", "settle") * stops
+    yield "managers away"
+    yield f"swarm restore {dice.pick(model.setup.manager_hosts)}{' --keep-workers' * dice.chance(0.5)}"
+    yield from [f"volume choose {name}"] * stops
+
+
+DRILLS: Final = redeploy, inherit, share, come_back, reboot, restore
