@@ -135,8 +135,12 @@ REVIEWED: Final = {
     ("cli/doctor/swarm_health.py", "Check the network of the leader's"): "Only for a worker that is lost.",
     (
         "cli/doctor/swarm_health.py",
-        "Bring that node back.",
+        "{}. Only if it is switched off",
     ): "It is down. The message names the loss of data.",
+    (
+        "cli/doctor/swarm_health.py",
+        "Another node has joined as",
+    ): "Only if it is the same host, which keeps its volumes. `node rm` names those that it lacks.",
     ("core/orchestrator/slots/machine.py", "the service is stateful"): "The message names the loss of data.",
     ("manager/control/networks.py", "Try again when that node"): "Only for a worker that is down and lost.",
     ("cli/commands/node.py", "The worker of {} stays"): "The manager is out of Raft, or `node rm` refuses.",

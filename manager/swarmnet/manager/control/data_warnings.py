@@ -20,6 +20,7 @@ from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
 from swarmnet.core.orchestrator.slots.volumes.names import depends_on_slot, slot_task, volumes_on
 from swarmnet.core.orchestrator.slots.volumes.search import Blocked, is_single
 from swarmnet.core.orchestrator.tasks import is_wanted
+from swarmnet.core.orchestrator.templates import OPENING
 from swarmnet.core.store.state import Transaction
 
 _STATEFUL: Final = f"--stateful, or the label {STATEFUL}=true in a stack file or with docker"
@@ -90,6 +91,24 @@ def _placement_warnings(transaction: Transaction, service: types.Service, now: f
     yield from warnings.second_writers(destinations.copies, task, nodes)
     if spec.replicas == 1:
         yield from warnings.empty_volumes(destinations.copies, task, nodes)
+        yield from warnings.outdated_volumes(destinations.copies, task, nodes)
+    if is_single(spec) and not destinations.copies.of(task):
+        yield from _unplaced_writers(transaction, spec, nodes)
+
+
+def _unplaced_writers(
+    transaction: Transaction, spec: types.ServiceSpec, nodes: Sequence[types.Node]
+) -> Iterator[str]:
+    """Warn of another service that will write to the same new volume, as in a stack's first deploy."""
+    own = {each for each in _writes(spec) if OPENING not in each}
+    for other in (each.spec for each in transaction.scan(types.Service) if own and each.spec.mounts):
+        if other.name != spec.name and not is_job(other) and (shared := own.intersection(_writes(other))):
+            both = f"services {other.name} and {spec.name} both write to volume {', '.join(sorted(shared))}"
+            if len(nodes) == 1 and other.constraints == spec.constraints:
+                yield f"{both}, so it has a second writer. Unless they can share it, use another volume"
+            else:
+                yield f"{both}, but share its data only if both run on one node. Use constraints to decide that"
+            return
 
 
 def drain_warnings(transaction: Transaction, node: types.Node) -> list[str]:

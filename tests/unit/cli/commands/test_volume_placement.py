@@ -190,6 +190,25 @@ def test_left_copies_are_shown_and_avoided_until_used_or_removed(swarm):
     assert "behind" not in swarm.status()
 
 
+def test_replica_that_was_scaled_away_does_not_hide_a_left_copy(swarm):
+    swarm.create_on("w1", "files", WRITE, "--replicas=2")
+    swarm.run("service scale -d files=1")
+    swarm.run("node update --availability=drain w1")
+    assert "stayed behind on node w1" in swarm.status()
+    swarm.run("node update --availability=active w1")
+    assert "that files.1 left behind" in swarm.create("other", WRITE)
+
+
+def test_services_of_one_deploy_are_warned_that_they_may_not_share(swarm):
+    assert "only if both run on one node" in swarm.deploy("app", "cron", labels={})
+
+
+def test_unmarked_service_keeps_a_shared_copy_under_a_new_name(swarm):
+    swarm.deploy("app", "cron", labels={}, placement={"constraints": ["node.hostname==w3"]})
+    swarm.deploy("web", "cron", labels={}, options="--prune")
+    assert swarm.running_on("s_web") == ["w3"]
+
+
 def test_claim_overrides_no_constraint_and_takes_no_slot(swarm):
     swarm.give("w1", "db")
     assert "gets an empty volume data, although there is one on w1" in swarm.create("db", DB, on("w3"))

@@ -225,6 +225,7 @@ class Destinations:
         if is_back or not assigned.slot or not (spec.stateful or spec.replicas == 1):
             return
         found = list(warnings.second_writers(self.copies, assigned, [node]))
+        found += warnings.outdated_volumes(self.copies, assigned, [node])
         if spec.replicas == 1:
             found += warnings.empty_volumes(self.copies, assigned, [node])
         if found:

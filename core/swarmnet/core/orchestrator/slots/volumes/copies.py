@@ -45,7 +45,12 @@ class Copy:
     def users(self) -> dict[SlotName, bool]:
         """The slots whose newest data it has, also of removed services, with whether each is stateful."""
         stayed = {slot: stateful for slot, stateful in self.recorded.items() if slot not in self.left_by}
-        return stayed | {slot: each.service.spec.stateful for slot, each in self.writers.items()}
+        moved = {each.service for each in self.left_by}
+        return stayed | {
+            slot: each.service.spec.stateful
+            for slot, each in self.writers.items()
+            if each.is_active or each.service.spec.stateful or slot.service not in moved
+        }
 
     @property
     def is_left_behind(self) -> bool:

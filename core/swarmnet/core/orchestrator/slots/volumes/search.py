@@ -8,6 +8,7 @@ from enum import IntEnum, auto
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.orchestrator.constraints import allowed, is_pinned
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
@@ -224,11 +225,20 @@ class Search:
         if any(each.service == self._own.service for each in copy.writers):
             return True
         active = [each.service for each in copy.writers.values() if each.is_active]
-        if not (active and self._spec.stateful):
-            return bool(active)
-        former = (slot for slot, stateful in copy.users.items() if stateful)
-        is_vacant = any(not self._transaction.named(types.Service, each.service) for each in former)
-        return not is_vacant and not any(are_twins(self._service, each) for each in active)
+        if self._spec.stateful and any(are_twins(self._service, each) for each in active):
+            return False
+        # A database that is in use gets a second writer only as the successor of one like it.
+        guarded = any(each.spec.stateful for each in active)
+        former = (
+            (user, was) for user, was in copy.users.items() if not guarded or was == self._spec.stateful
+        )
+        return bool(active) and not any(self._succeeds(user, stateful=was) for user, was in former)
+
+    def _succeeds(self, user: SlotName, *, stateful: bool) -> bool:
+        """Report whether this slot may be a removed one under a new name."""
+        stack = self._spec.labels.get(STACK_LABEL)
+        is_related = (stateful and self._spec.stateful) or (stack and user.service.startswith(f"{stack}_"))
+        return bool(is_related) and not self._transaction.named(types.Service, user.service)
 
     def _is_siblings(self, copy: Copy) -> bool:
         """Report whether a copy is due to another of the service's slots, by its number."""

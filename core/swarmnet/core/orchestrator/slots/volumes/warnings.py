@@ -1,4 +1,4 @@
-"""Warnings about a task that gets an empty volume, or becomes a copy's second writer."""
+"""Warnings about a task that gets an empty or outdated volume, or becomes a copy's second writer."""
 
 from __future__ import annotations
 
@@ -22,6 +22,17 @@ def empty_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Node])
                 f"{SlotName(task.spec.name, task.slot)} {'gets' if len(empty) == len(nodes) else 'may get'} "
                 f"an empty volume {found[0].name}, although there is one on "
                 f"{list_nodes(e.node for e in found)}. To use that data, constrain the service to its node"
+            )
+
+
+def outdated_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Node]) -> Iterator[str]:
+    """Warn of each copy that a slot has left behind, if the task has only one possible node."""
+    for copy in copies.on(task, nodes[0]) if len(nodes) == 1 else ():
+        if copy.is_left_behind:
+            yield (
+                f"{SlotName(task.spec.name, task.slot)} gets the volume {copy.name} that {min(copy.left_by)} "
+                f"left behind on node {copy.node.hostname}, which lacks later writes. See `swarmnet volume "
+                "ls`"
             )
 
 
