@@ -22,12 +22,13 @@ from tests.hitless.measure import Interval, Streams
 from tests.hitless.rotations import Rotations
 from tests.hitless.stored_images import StoredImages
 from tests.hitless.swarm import ExperimentError, Swarm, eventually
+from tests.hitless.volumes import Volumes
 from tests.hitless.workload import NETWORKS, Workload
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab.instance import HOSTS
-from swarmnet.core.compat.version import CURRENT, V0_3
+from swarmnet.core.compat.version import CURRENT, V0_3, V0_6
 from swarmnet.host.daemon.directories import RELEASE_FILE
 from swarmnet.lab import Host, Lab
 
@@ -72,6 +73,7 @@ class Upgrade:
             self._containers = AttachedContainers(self._lab, self._swarm, self._old_bin)
         images = StoredImages(self._lab, self._folder) if self._version() >= V0_3 else None
         clients = Clients(self._lab, self._version(), _HEARTBEAT_S)
+        volumes = Volumes(self._lab) if self._version() >= V0_6 else None
         streams = Streams(self._lab, self._folder, self._workload.plan())
         try:
             streams.start(_RATE_PER_S, _TIMEOUT_S)
@@ -105,8 +107,16 @@ class Upgrade:
             self.figure("stored images lost", "images", [images.lost_images()], 0)
             self.figure("tasks of stored images replaced", "tasks", [images.replaced_tasks()], 0)
             images.prune_and_restart()
+        if volumes is not None:
+            self._check_volumes(volumes)
         self._start_old_manager(self._managers[-1])
         self._start_old_worker(self._workers[-1])
+
+    def _check_volumes(self, volumes: Volumes) -> None:
+        self.figure("tasks with volumes replaced", "tasks", [volumes.replaced_tasks()], 0)
+        self.figure("slots off their volume", "slots", [volumes.moved_by_upgrade()], 0)
+        self.figure("slots off their volume with new tasks", "slots", [volumes.moved_by_new_tasks()], 0)
+        self.figure("slots off their volume in new services", "slots", [volumes.moved_by_new_services()], 0)
 
     def _replace_all(self, streams: Streams, interval: Interval) -> None:
         """Upgrade each node, managers first, and rotate all keys after each one."""
