@@ -5,69 +5,17 @@
 
 from __future__ import annotations
 
-import fcntl
 import shlex
-from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 import pytest
-from tests import registries
-from tests.applications.images import IMAGES, LAYERS, PostgresClient, store
-from tests.e2e.cli import run_cli
-from tests.e2e.labs import Swarm, run_dir
+from tests.applications.images import PostgresClient
+from tests.applications.ledger import RECOVERY_S, WITNESSED_POSTGRES, Ledger, cli, witness_options
+from tests.e2e.labs import Swarm
 from tests.port_forwarding import forwarding
 from tests.waiting import eventually
 
-from swarmnet.lab import running
-
 pytestmark = [pytest.mark.applications, pytest.mark.kernel, pytest.mark.timeout(900)]
-
-WITNESSED_POSTGRES = """
-exec 9>>/witness/lock
-if flock -n 9; then echo "alone on $NODE"; else echo "twice on $NODE"; fi >>/witness/starts
-exec /entrypoint postgres -c 'listen_addresses=*'
-"""
-"""Every process of the server inherits a lock on a file that all hosts share, so any overlap shows."""
-WRITER = r"""
-server='host=ledger user=postgres connect_timeout=20 tcp_user_timeout=20000 keepalives_idle=5'
-while sleep 1; do
-  psql -qAt "$server" >>/witness/acknowledged <<END
-insert into entries values (gen_random_uuid()) returning id \watch 0.1
-END
-done
-"""
-RECOVERY_S = 600
-
-
-@pytest.fixture(scope="module")
-def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    folder = tmp_path_factory.mktemp("applications")
-    for name in IMAGES:
-        store(folder, name)
-    with pytest.MonkeyPatch.context() as patch:
-        mirror = registries.use_lab_mirror(patch)
-        with (
-            running(managers=1, workers=2, logs=LAYERS / "logs") as lab,
-            registries.serving(folder, mirror, partial(lab.popen, "m1")),
-        ):
-            made = Swarm(lab)
-            made.ask("swarm update --dispatcher-heartbeat 30s")  # unpacking keeps the one CPU busy
-            made.ask("network create --opt encrypted apps")
-            yield made
-
-
-@pytest.fixture(autouse=True)
-def _remove_services(swarm: Swarm) -> Iterator[None]:
-    yield
-    print(swarm.ask("logs --tail 30"))
-    swarm.ask(f"service rm {swarm.ask('service ls -q')}")
-
-
-def cli(swarm: Swarm, command: str) -> str:
-    result = run_cli(tuple(shlex.split(command)), run_dir=run_dir(swarm.lab, "m1"), context="default")
-    assert result.status == 0, result.out + result.err
-    return result.out
 
 
 def create(swarm: Swarm, name: str, arguments: str) -> None:
@@ -133,50 +81,13 @@ def test_etcd_members_find_each_other_before_they_are_healthy(swarm: Swarm) -> N
         assert cli(swarm, read) == "green\n"
 
 
-class Ledger:
-    """A stateful PostgreSQL without constraints, and a client on the other worker that inserts rows."""
-
-    def __init__(self, swarm: Swarm, witness: Path) -> None:
-        self._swarm, self._witness = swarm, witness
-        (witness / "acknowledged").touch()
-        common = f"--network apps --mount type=bind,source={witness},target=/witness --entrypoint sh"
-        data = "--mount source=ledger,target=/var/lib/postgresql/data --env NODE={{.Node.Hostname}}"
-        server = f"postgres -c {shlex.quote(WITNESSED_POSTGRES)}"
-        cli(swarm, f"service create --name ledger --stateful {common} {data} {server}")
-        (self.home,) = (task["Node"] for task in swarm.running_tasks("ledger"))
-        client = f"--no-healthcheck --stop-signal KILL postgres -c {shlex.quote(WRITER)}"
-        cli(swarm, f"service create --name writer --constraint node.hostname!={self.home} {common} {client}")
-        self._query("create table entries (id uuid primary key)")
-
-    def is_running(self) -> bool:
-        """Report whether a process of the server exists on any host."""
-        with (self._witness / "lock").open() as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return True
-        return False
-
-    def check(self, *, starts: int, new_rows: int = 20) -> None:
-        """Wait for new rows. Then check all rows through a new connection, and all starts of the server."""
-        wanted = len(self._acknowledged()) + new_rows
-        eventually(lambda: len(self._acknowledged()) >= wanted, "new rows are acknowledged", RECOVERY_S)
-        eventually(lambda: self._swarm.running_tasks("writer"), "the writer is reported", RECOVERY_S)
-        assert not self._acknowledged() - set(self._query("select id from entries").split())
-        assert (self._witness / "starts").read_text().splitlines() == [f"alone on {self.home}"] * starts
-        assert self.is_running()
-
-    def _acknowledged(self) -> set[str]:
-        return set((self._witness / "acknowledged").read_text().rpartition("\n")[0].split())
-
-    def _query(self, sql: str) -> str:
-        return cli(self._swarm, f"exec writer.1 psql -h ledger -U postgres -Atc '{sql}'")
-
-
 # The last test of the lab, because the power cut also ends the registry.
 @pytest.mark.timeout(2400)
 def test_stateful_postgres_loses_no_row_and_never_runs_twice(swarm: Swarm, tmp_path: Path) -> None:
-    lab, ledger = swarm.lab, Ledger(swarm, tmp_path)
+    data = "--mount source=ledger,target=/var/lib/postgresql/data --env NODE={{.Node.Hostname}}"
+    server = f"postgres -c {shlex.quote(WITNESSED_POSTGRES)}"
+    cli(swarm, f"service create --name ledger --stateful {witness_options(tmp_path)} {data} {server}")
+    lab, ledger = swarm.lab, Ledger(swarm, tmp_path, "ledger")
     home = ledger.home
     # These tasks make the other worker the scheduler's first choice.
     swarm.ask(f"service create --name ballast --replicas 2 --constraint node.hostname=={home} host sleep 1d")
