@@ -368,10 +368,14 @@ def _waiting_fix(swarm: Swarm, node: types.Node, service: str) -> str:
 
 
 def _volumes(swarm: Swarm) -> Iterator[Finding]:
-    """Yield the slots that wait because of their volumes, and the workers that have too many to report."""
+    """Yield the slots that wait for their volumes or miss them, and the workers with too many to report."""
     for view in (each for each in swarm.services if each.volume_waits):
         fix = f"`swarmnet service ps --no-trunc {shlex.quote(view.service.spec.name)}` shows all its slots."
         yield Finding("volumes", view.volume_waits[0], "problem", fix)
+    for name, slot in ((e.service.spec.name, slot) for e in swarm.services for slot in e.stale_readers):
+        where = f"volume {', '.join(slot.volumes)}, which is on node {swarm.hostname(slot.node_id)}"
+        fix = f"To move it there, run `swarmnet service update --force {shlex.quote(name)}`."
+        yield Finding("volumes", f"{name}.1 does not read the current copy of {where}", fix=fix)
     if full := [each.hostname for each in swarm.workers if each.capabilities.volumes.omitted]:
         message = f"too many to report on {first_few(full)}, so new services may not find their data there"
         yield Finding("volumes", message, fix="Remove unused ones: `swarmnet volume ls -f dangling=true`.")

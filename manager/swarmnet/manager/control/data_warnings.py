@@ -107,7 +107,7 @@ def _unplaced_writers(
             if len(nodes) == 1 and other.constraints == spec.constraints:
                 yield f"{both}, so it has a second writer. Unless they can share it, use another volume"
             else:
-                yield f"{both}, but share its data only if both run on one node. Use constraints to decide that"
+                yield f"{both}, but share its data only if both run on one node. Constrain them to it"
             return
 
 

@@ -30,7 +30,13 @@ from swarmnet.manager.control.data_warnings import service_warnings
 from swarmnet.manager.control.keys import missed_key_hint
 from swarmnet.manager.control.paging import Position, list_page
 from swarmnet.manager.control.policy import check_nodes_confine, check_rules
-from swarmnet.manager.control.slot_data import left_volumes, slot_hint, volume_waits, waiting_slots
+from swarmnet.manager.control.slot_data import (
+    left_volumes,
+    slot_hint,
+    stale_readers,
+    volume_waits,
+    waiting_slots,
+)
 from swarmnet.manager.control.specs import image_updates
 from swarmnet.manager.control.specs.addresses import record_upcoming, resolve_addresses
 from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
@@ -322,6 +328,7 @@ class ServiceHandlers(HandlerGroup):
         view.network_hints.extend(each for each in hints if isinstance(each, NetworkHint))
         view.waiting.extend(waiting_slots(self._store.state, service, seconds(self._store.now())))
         view.volume_waits.extend(volume_waits(self._store.state, view))
+        view.stale_readers.extend(stale_readers(self._store.state, service, seconds(self._store.now())))
         view.left_behind.extend(left_volumes(self._store.state, tasks))
         return view
 

@@ -9,14 +9,16 @@ from typing import Final
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.mounts import local_volumes
+from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.destination import Destination, Destinations
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
+from swarmnet.core.orchestrator.slots.volumes.names import slot_task
+from swarmnet.core.orchestrator.slots.volumes.search import is_single
 from swarmnet.core.orchestrator.task_display import describe_left_behind, return_advice
 from swarmnet.core.orchestrator.task_reasons import reason_of
-from swarmnet.core.orchestrator.tasks import is_wanted
+from swarmnet.core.orchestrator.tasks import is_running, is_wanted
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control.node_queries.uses import expand_names
@@ -50,6 +52,20 @@ def volume_waits(state: State, view: control.ServiceView) -> list[str]:
         e for e in pending.values() if e.slot not in known and reason_of(e) == types.TASK_REASON_VOLUME
     )
     return [f"{SlotName(each.spec.name, each.slot)}: {each.message}" for each in islice(waiting, _MAX_WAITS)]
+
+
+def stale_readers(state: State, service: types.Service, now: float) -> Iterator[control.SlotOnNode]:
+    """Yield where a single replica that only reads should be, if its volumes' writer is on another node."""
+    mounts = local_mounts(service.spec)
+    if not (mounts and is_single(service.spec) and all(each.read_only for each in mounts)):
+        return
+    destinations, task = Destinations(Transaction(state), now), slot_task(service, 1)
+    found = destinations.by_volumes(task, lambda *_: True)
+    node = state.get(types.Node, found.node_id) if isinstance(found, Destination) else None
+    nodes = {each.node_id for each in state.get_index(Placement).in_slot(task) if is_running(each)}
+    if node is not None and nodes and node.meta.id not in nodes:
+        volumes = [each.name for each in destinations.copies.on(task, node)]
+        yield control.SlotOnNode(slot=1, node_id=node.meta.id, volumes=volumes)
 
 
 def left_on(state: State, node: types.Node, copies: Copies) -> Iterator[types.LeftVolume]:

@@ -2091,6 +2091,7 @@ class ServiceView(_message.Message):
     LEFT_BEHIND_FIELD_NUMBER: _builtins.int
     NETWORK_HINTS_FIELD_NUMBER: _builtins.int
     VOLUME_WAITS_FIELD_NUMBER: _builtins.int
+    STALE_READERS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     desired: _builtins.int
     """the number of tasks that should be running now"""
@@ -2126,6 +2127,10 @@ class ServiceView(_message.Message):
         """why slots wait because of their volumes, unless in `waiting`; at most 5. Since 0.7.0"""
 
     @_builtins.property
+    def stale_readers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotOnNode]:
+        """its only replica reads volumes whose copy in use is on that node. Since 0.7.0"""
+
+    @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """only from ScaleService. Since 0.7.0"""
 
@@ -2142,11 +2147,12 @@ class ServiceView(_message.Message):
         left_behind: _abc.Iterable[Global___SlotOnNode] | None = ...,
         network_hints: _abc.Iterable[_builtins.str] | None = ...,
         volume_waits: _abc.Iterable[_builtins.str] | None = ...,
+        stale_readers: _abc.Iterable[Global___SlotOnNode] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "volume_waits", b"volume_waits", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "stale_readers", b"stale_readers", "volume_waits", b"volume_waits", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

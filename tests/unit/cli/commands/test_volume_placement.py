@@ -209,6 +209,29 @@ def test_unmarked_service_keeps_a_shared_copy_under_a_new_name(swarm):
     assert swarm.running_on("s_web") == ["w3"]
 
 
+@pytest.mark.parametrize("down_first", [True, False])
+def test_copy_stays_left_behind_when_its_host_joins_again(swarm, down_first):
+    swarm.create("files", WRITE)
+    swarm.leave("w1")
+    swarm.run("service update -d --stateful files")
+    if down_first:
+        swarm.mark_down("w2")
+    else:
+        swarm.run("node rm node-w1")
+    swarm.join("w1", swarm.hosts["w1"].volumes)
+    swarm.run("node rm --force node-w1 node-w2", statuses=(0, 1))
+    assert "stayed behind on node node-w2" in swarm.run("service ps files")
+
+
+def test_status_names_a_reader_that_its_service_has_left(swarm):
+    swarm.create("files", WRITE)
+    swarm.create("reader", READ)
+    swarm.run("service update -d --constraint-add=node.hostname==w3 files")
+    assert "`swarmnet service update --force reader`" in swarm.status()
+    swarm.run("service update -d --force reader")
+    assert "--force reader" not in swarm.status()
+
+
 def test_claim_overrides_no_constraint_and_takes_no_slot(swarm):
     swarm.give("w1", "db")
     assert "gets an empty volume data, although there is one on w1" in swarm.create("db", DB, on("w3"))

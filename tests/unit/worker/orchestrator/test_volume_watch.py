@@ -33,6 +33,8 @@ async def scan(folder, *tasks, processes=(), engine=(), images=(), state=types.T
     changed, hello = asyncio.Event(), dispatcher.Hello(capabilities={"images": images})
     watch = VolumeWatch(folder / "users", executors, changed.set)
     watch.assigned(tasks)
+    if state == types.TASK_STATE_COMPLETE:
+        watch.assigned([])
     running = asyncio.create_task(watch.run())
     await changed.wait()
     watch.report(hello.capabilities)
@@ -65,6 +67,11 @@ async def test_empty_volume_is_reported_only_once_a_task_has_started_on_it(tmp_p
         (tmp_path / "volumes" / path).mkdir(parents=True)
     assert users(await scan(tmp_path, task("db"), state=types.TASK_STATE_REJECTED)) == {("filled", False): []}
     assert users(await scan(tmp_path, task("db")))["data", False] == ["db"]
+
+
+async def test_task_that_ends_between_two_scans_counts(tmp_path):
+    hello = await scan(tmp_path, task("db"), processes=["data"], state=types.TASK_STATE_COMPLETE)
+    assert users(hello) == {("data", False): ["db"]}
 
 
 async def test_damaged_file_costs_only_the_last_users(tmp_path):

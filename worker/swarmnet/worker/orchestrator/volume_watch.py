@@ -47,6 +47,8 @@ class VolumeWatch:
         self._records = list(saved.copies)
         self._writer = BackgroundWriter(partial(replace_file, file), saved.SerializeToString())
         self._tasks: list[types.Task] = []
+        self._unscanned: dict[str, tuple[types.Task, bool]] = {}
+        """The tasks that ran since the last scan, which may be gone by the next."""
         self._seen: object = None
         self._due = asyncio.Event()
         self._scanning = asyncio.Lock()
@@ -73,6 +75,7 @@ class VolumeWatch:
         tasks = [(each.meta.id, each.spec.stateful, statuses.get(each.meta.id)) for each in self._tasks]
         if (seen := (tasks, self._executors.names)) != self._seen:
             self._seen = seen
+            self._unscanned |= self._started()
             self._due.set()
 
     async def manage(self, question: VolumesQuestion) -> NodeVolumes:
@@ -95,7 +98,8 @@ class VolumeWatch:
 
     async def _scan(self, removed: str = "") -> None:
         async with self._scanning:
-            started, known = self._started(), [each for each in self._records if each.name != removed]
+            started, self._unscanned = list((self._unscanned | self._started()).values()), {}
+            known = [each for each in self._records if each.name != removed]
             used = {each.name for each in known}.union(*(local_volumes(task.spec) for task, _ in started))
             found = set[records.Key]()
             for docker in False, True:
@@ -107,12 +111,12 @@ class VolumeWatch:
             if self._records != before:
                 self._changed()
 
-    def _started(self) -> list[tuple[types.Task, bool]]:
+    def _started(self) -> dict[str, tuple[types.Task, bool]]:
         statuses, containers = self._executors.statuses(), self._executors.container_ids()
         started = (
             each for each in self._tasks if is_wanted(each) and _has_started(statuses.get(each.meta.id))
         )
-        return [(each, each.meta.id in containers) for each in started]
+        return {each.meta.id: (each, each.meta.id in containers) for each in started}
 
 
 def _has_started(status: TaskStatus | None) -> bool:

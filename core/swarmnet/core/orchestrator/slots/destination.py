@@ -203,14 +203,17 @@ class Destinations:
     def _record_move(self, assigned: types.Task, node: types.Node) -> Iterator[types.Event]:
         if (home := self._home(assigned)) is None:
             return
+        last = self._transaction.peek(types.Task, home.task_id)
         if home.node_id == node.meta.id:
-            last = self._transaction.peek(types.Task, home.task_id)
             if last and last.spec_version == assigned.spec_version and last.HasField("left_behind"):
                 assigned.left_behind.CopyFrom(last.left_behind)
             return
         former, own = self._nodes.get(home.node_id), SlotName(assigned.spec.name, assigned.slot)
-        if (former is None or has_left(former)) and any(
-            own in e.users for e in self.copies.on(assigned, node)
+        is_newcomer = last is None or seconds(node.meta.created_at) > seconds(last.meta.created_at)
+        if (
+            is_newcomer
+            and (former is None or has_left(former))
+            and any(own in e.users for e in self.copies.on(assigned, node))
         ):
             return  # its host has joined again
         assigned.left_behind.CopyFrom(types.LocalVolumes(node_id=home.node_id, names=home.volumes))

@@ -14,7 +14,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node, needs_room
-from swarmnet.core.orchestrator.slots.nodes import is_lost, is_shutting_down
+from swarmnet.core.orchestrator.slots.nodes import is_lost, is_rejoined_as, is_shutting_down
 from swarmnet.core.orchestrator.slots.volumes.names import name_on, slot_task, volumes_on
 from swarmnet.core.orchestrator.slots.volumes.reports import Reports
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_wanted
@@ -106,16 +106,22 @@ class Homes:
         left = set(self._left.get(node_id, {}).get(name, ()))
         for user in self._recorded(name, node_id):
             home = self._residents.get(name, {}).get((self._service_ids.get(user.service, ""), user.slot))
-            # A lost home may be this host's entry from before it joined again.
-            if home is None or is_lost(self._nodes.get(home.node_id)):
+            if home is None or home.node_id == node_id or not self.is_certain(home):
                 continue
-            if home.node_id != node_id and self.is_certain(home):
+            # The home may be this host's entry from before it joined again.
+            there = self._nodes.get(home.node_id)
+            if there is not None and not is_lost(there) and not is_rejoined_as(there, self._node(node_id)):
                 left.add(user)
         return left
 
     def _recorded(self, name: str, node_id: str) -> set[SlotName]:
         records = self.reports.of(name).get(node_id, ())
         return {SlotName(each.service, each.slot) for record in records for each in record.users}
+
+    def _living_on(self, name: str, node_id: str) -> set[SlotName]:
+        return {
+            SlotName(e.spec.name, slot) for e, slot, home in self.residents(name) if home.node_id == node_id
+        }
 
     def _known(self, task: types.Task) -> tuple[Home, ...]:
         return self._homes.get(task.service_id, {}).get(task.slot, ())
@@ -180,6 +186,12 @@ class Homes:
         for name in names if users and node_id in self._nodes else ():
             self._left.setdefault(node_id, {}).setdefault(name, set()).update(users)
 
+    def _save_left(self, names: Iterable[str]) -> None:
+        """Keep what `left_by` derives from the homes of these volumes, before one of those is lost."""
+        for name in names:
+            for node_id in self.reports.of(name):
+                self._mark_left(node_id, [name], *self.left_by(name, node_id))
+
     def _set(self, service_id: str, slot: int, homes: tuple[Home, ...]) -> None:
         slots = self._homes.setdefault(service_id, {})
         for name in {name for home in slots.pop(slot, ())[:1] for name in home.volumes}:
@@ -196,9 +208,7 @@ class Homes:
             self._services[new.meta.id], self._service_ids[new.spec.name] = new, new.meta.id
         elif old is not None:
             slots = self._homes.get(old.meta.id, {})
-            for name in {name for homes in slots.values() for name in homes[0].volumes}:
-                for node_id in self.reports.of(name):  # without the homes, this could not be derived
-                    self._mark_left(node_id, [name], *self.left_by(name, node_id))
+            self._save_left({name for homes in slots.values() for name in homes[0].volumes})
             for slot in list(slots):
                 self._set(old.meta.id, slot, ())
             self._homes.pop(old.meta.id, None)
@@ -208,8 +218,13 @@ class Homes:
     def replace_node(self, old: types.Node | None, new: types.Node | None) -> None:
         before, after = old or types.Node(), new or types.Node()
         id_ = after.meta.id or before.meta.id
+        if is_lost(new) and not is_lost(old):
+            self._save_left({each.name for each in before.capabilities.volumes.copies})
         removed = self.reports.replace(id_, before.capabilities.volumes, after.capabilities.volumes)
         if new is None:
+            for name, users in self._left.get(id_, {}).items():
+                for other in (e for e in self.reports.of(name) if is_rejoined_as(before, self._node(e))):
+                    self._mark_left(other, [name], *users - self._living_on(name, other))
             for each in self._nodes, self._left, self._reboots:
                 each.pop(id_, None)
             return
