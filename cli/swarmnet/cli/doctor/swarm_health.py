@@ -360,7 +360,8 @@ def _waiting_fix(swarm: Swarm, node: types.Node, service: str) -> str:
         return (
             f"{'Join its host again' if has_left(node) else 'Bring that node back'}. "
             "Only if it is switched off for good, give it up with "
-            f"`swarmnet node rm {node.meta.id}`: its replicas then start elsewhere, without their local data."
+            f"`swarmnet node rm {node.meta.id}`: its replicas then start elsewhere, without their local "
+            "data. To restore a backup before they do, first scale the service to zero."
         )
     if node.availability == types.AVAILABILITY_DRAIN:
         return f"To end its drain, run `swarmnet node update --availability active {node.meta.id}`."
@@ -378,7 +379,7 @@ def _volumes(swarm: Swarm) -> Iterator[Finding]:
         yield Finding("volumes", f"{name}.1 does not read the current copy of {where}", fix=fix)
     if full := [each.hostname for each in swarm.workers if each.capabilities.volumes.omitted]:
         message = f"too many to report on {first_few(full)}, so new services may not find their data there"
-        yield Finding("volumes", message, fix="Remove unused ones: `swarmnet volume ls -f dangling=true`.")
+        yield Finding("volumes", message, fix="See `swarmnet volume ls`, and remove obsolete ones.")
 
 
 def _left_behind(swarm: Swarm) -> Iterator[Finding]:

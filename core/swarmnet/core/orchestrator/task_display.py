@@ -61,6 +61,8 @@ def return_advice(spec: types.ServiceSpec | None, node: types.Node, volume: str)
 
     if spec is None:
         how = "constrain a service to that node"
+    elif spec.stateful and spec.replicas == 1:
+        how = "update the service with --stateful=false and a constraint for that node, then --stateful"
     elif not allowed(spec.constraints, node):
         how = "change the service's constraints to select that node"
     elif spec.replicas > 1 or spec.stateful:  # a constraint would move all slots, or none
@@ -71,6 +73,6 @@ def return_advice(spec: types.ServiceSpec | None, node: types.Node, volume: str)
             f"`swarmnet service update --constraint-add node.id=={node.meta.id} {shlex.quote(spec.name)}`"
         )
     return (
-        f"If you need that copy instead of the current one, {how}. "
+        f"If you need that copy instead of the one in use, {how}. "
         f"If not, delete it with `swarmnet volume rm --node {node.meta.id} {shlex.quote(volume)}`."
     )

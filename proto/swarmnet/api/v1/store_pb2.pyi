@@ -474,6 +474,7 @@ class SlotHomes(_message.Message):
 
     HOMES_FIELD_NUMBER: _builtins.int
     LEFT_FIELD_NUMBER: _builtins.int
+    LEFT_BEFORE_FIELD_NUMBER: _builtins.int
     HAS_LEFT_FIELD_NUMBER: _builtins.int
     REBOOTS_FIELD_NUMBER: _builtins.int
     has_left: _builtins.bool
@@ -483,6 +484,10 @@ class SlotHomes(_message.Message):
     @_builtins.property
     def left(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LeftVolume]: ...
     @_builtins.property
+    def left_before(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LeftVolume]:
+        """`left` as it was when the swarm was recovered"""
+
+    @_builtins.property
     def reboots(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """by node id: Unix time of the last step of an announced shutdown"""
 
@@ -491,12 +496,13 @@ class SlotHomes(_message.Message):
         *,
         homes: _abc.Iterable[Global___SlotHome] | None = ...,
         left: _abc.Iterable[_types_pb2.LeftVolume] | None = ...,
+        left_before: _abc.Iterable[_types_pb2.LeftVolume] | None = ...,
         has_left: _builtins.bool = ...,
         reboots: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_left", b"has_left", "homes", b"homes", "left", b"left", "reboots", b"reboots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_left", b"has_left", "homes", b"homes", "left", b"left", "left_before", b"left_before", "reboots", b"reboots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

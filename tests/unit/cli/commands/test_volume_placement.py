@@ -230,6 +230,7 @@ def test_status_names_a_reader_that_its_service_has_left(swarm):
     assert "`swarmnet service update --force reader`" in swarm.status()
     swarm.run("service update -d --force reader")
     assert "--force reader" not in swarm.status()
+    assert "behind" not in swarm.run("service ps reader")
 
 
 def test_claim_overrides_no_constraint_and_takes_no_slot(swarm):
@@ -282,6 +283,43 @@ def test_guest_waits_for_a_stateful_volume_unless_constrained(swarm, guest):
     swarm.reconnect("w3")
     swarm.wait(0)
     assert swarm.running_on("guest") == ["w3"]
+
+
+@pytest.mark.parametrize("options", [DB, WRITE])
+@pytest.mark.parametrize("command", ["scale -d db=0", "rm db"])
+def test_job_takes_the_first_replicas_copy_of_a_stopped_service(swarm, options, command):
+    swarm.create_on("w3", "db", options)
+    swarm.run("service scale -d db=3")
+    swarm.run(f"service {command}")
+    swarm.create("backup", JOB, WRITE)
+    assert swarm.running_on("backup") == ["w3"]
+
+
+def test_service_follows_the_job_that_restores_its_lost_copy(swarm):
+    swarm.create_on("w3", "db", DB)
+    swarm.run("service scale -d db=2")
+    swarm.run("service scale -d db=0")
+    swarm.run("node rm --force w3")
+    swarm.create("restore", JOB, WRITE)
+    swarm.run("service scale -d db=1")
+    assert swarm.running_on("restore") == swarm.running_on("db") == ["w2"]
+
+
+def test_copy_left_under_an_earlier_name_is_still_shown_after_a_restore(swarm):
+    move_after_backup(swarm, DB)
+    swarm.run("service rm db")
+    swarm.create("renamed", DB)
+    swarm.restore(swarm.state.freeze()())
+    swarm.say_hello("w1", "w2", "w3")
+    assert "stayed behind on node w1" in swarm.status()
+
+
+def test_copy_that_was_not_chosen_is_left_behind(swarm):
+    swarm.give("w2", "one")
+    swarm.give("w3", "other")
+    swarm.create("db", DB)
+    swarm.run("volume choose --node=w3 data db.1")
+    assert "stayed behind on node w2" in swarm.status()
 
 
 def test_job_follows_a_service_that_has_moved(swarm):

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import REBOOT_WAIT_S
 from swarmnet.core.orchestrator.fixed_addresses import uses_address
+from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.restarts import may_restart
@@ -216,6 +217,9 @@ class Destinations:
             and any(own in e.users for e in self.copies.on(assigned, node))
         ):
             return  # its host has joined again
+        is_guest = is_job(assigned.spec) or not any(volumes_on(assigned, node).values())
+        if is_guest and {e.name for e in self.copies.on(assigned, node) if e.writers} >= set(home.volumes):
+            return  # it follows another service's data
         assigned.left_behind.CopyFrom(types.LocalVolumes(node_id=home.node_id, names=home.volumes))
         event = _event("data-left-behind", assigned, home.node_id)
         hosts = {"node.old": former.hostname if former else home.node_id, "node.new": node.hostname}

@@ -83,7 +83,7 @@ class VolumeHandlers(HandlerGroup):
             tasks = list(filter(is_wanted, lookup.named_tasks(self._store.state, request.slot)))
             if not tasks:
                 raise NotFound(
-                    f"no such slot: {request.slot}", hint="Name one that should run, such as db.1."
+                    f"no such slot: {request.slot}", hint="`swarmnet status` names the slots that wait."
                 )
             task = transaction.edit(tasks[-1])
             if task.chosen_node_id == node.meta.id and request.ref in volumes_on(task, node):

@@ -7,7 +7,7 @@ snapshots, because a scale to zero deletes the tasks. The workers' records outli
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
@@ -41,6 +41,9 @@ class SlotName(NamedTuple):
         return f"{self.service}.{self.slot}" if self.slot else self.service
 
 
+_Left: TypeAlias = dict[str, dict[str, set[SlotName]]]
+
+
 def _uses_home(task: types.Task) -> bool:
     return bool(
         task.slot and is_placed(task) and task.stand_in != types.STAND_IN_EXTRA and local_volumes(task.spec)
@@ -68,8 +71,10 @@ class Homes:
         """The ids of the tasks that use a volume now, by its name."""
         self._alive: dict[str, tuple[str, ...]] = {}
         """The volumes of those tasks, by task id."""
-        self._left: dict[str, dict[str, set[SlotName]]] = {}
+        self._left: _Left = {}
         """The slots that moved away from a copy, by node id and volume name."""
+        self._left_before: _Left = {}
+        """The same from a recovered state. It counts only while a slot is known to use another copy."""
         self._heirs: set[str] = set()
         """The ids of the tasks of start-first updates, which move the home only once they run."""
         self._ended: dict[str, types.Task] = {}
@@ -104,6 +109,10 @@ class Homes:
     def left_by(self, name: str, node_id: str) -> set[SlotName]:
         """Return the slots that used a copy, and have continued on another."""
         left = set(self._left.get(node_id, {}).get(name, ()))
+        if before := self._left_before.get(node_id, {}).get(name):
+            homes = [home for service, _, home in self.residents(name) if not is_job(service.spec)]
+            if homes and all(each.node_id != node_id and self.is_certain(each) for each in homes):
+                left |= before
         for user in self._recorded(name, node_id):
             home = self._residents.get(name, {}).get((self._service_ids.get(user.service, ""), user.slot))
             if home is None or home.node_id == node_id or not self.is_certain(home):
@@ -181,6 +190,15 @@ class Homes:
             for name in left.keys() & home.volumes:
                 left[name] &= self._recorded(name, home.node_id) - {user}
         self._set(task.service_id, task.slot, homes)
+        if homes and homes[0].node_id == task.chosen_node_id and not is_job(task.spec):
+            self._mark_rejected(homes[0].volumes, user)
+
+    def _mark_rejected(self, names: Iterable[str], user: SlotName) -> None:
+        """Mark the copies that an operator did not choose for a slot, unless they are another slot's."""
+        for name, node_id in [(each, id_) for each in names for id_ in self.reports.of(each)]:
+            recorded = self._recorded(name, node_id)
+            if not self._living_on(name, node_id) and all(each.slot == user.slot for each in recorded):
+                self._mark_left(node_id, [name], user, *recorded)
 
     def _mark_left(self, node_id: str, names: Iterable[str], *users: SlotName) -> None:
         for name in names if users and node_id in self._nodes else ():
@@ -225,7 +243,7 @@ class Homes:
             for name, users in self._left.get(id_, {}).items():
                 for other in (e for e in self.reports.of(name) if is_rejoined_as(before, self._node(e))):
                     self._mark_left(other, [name], *users - self._living_on(name, other))
-            for each in self._nodes, self._left, self._reboots:
+            for each in self._nodes, self._left, self._left_before, self._reboots:
                 each.pop(id_, None)
             return
         self._nodes[id_] = new
@@ -237,7 +255,8 @@ class Homes:
 
     def _forget_copy(self, name: str, node_id: str) -> None:
         """Release the idle slots of a removed copy. A slot that should run may only lack its disk for now."""
-        self._left.get(node_id, {}).pop(name, None)
+        for each in self._left, self._left_before:
+            each.get(node_id, {}).pop(name, None)
         for service, slot, home in list(self.residents(name)):
             is_idle = slot > service.spec.replicas or is_job(service.spec)
             if home.node_id == node_id and is_idle and home.task_id not in self._alive:
@@ -246,6 +265,8 @@ class Homes:
 
     def mark_recovered(self) -> None:
         """Stop trusting which copies are current. Only for a state that is about to become a snapshot."""
+        for node_id, copies in self._left.items():
+            self._left_before.setdefault(node_id, {}).update(copies)
         self._left.clear()
         for service_id, slots in self._homes.items():
             for slot, homes in list(slots.items()):
@@ -257,10 +278,8 @@ class Homes:
             for slot, homes in slots.items():
                 for home in homes:
                     saved.homes.add(service_id=service_id, slot=slot, **home._asdict())
-        for node_id, copies in self._left.items():
-            for name, users in copies.items():
-                for user in sorted(users):
-                    saved.left.add(node_id=node_id, name=name, **user._asdict())
+        saved.left.extend(_encode(self._left))
+        saved.left_before.extend(_encode(self._left_before))
         return saved.SerializeToString
 
     def restore(self, encoded: bytes) -> None:
@@ -275,6 +294,17 @@ class Homes:
             home = Home(each.node_id, tuple(names), each.task_id, each.recovered)
             self._set(each.service_id, each.slot, (*self._known(task), home))
         if saved.has_left:
-            self._left = {}
-        for left in saved.left:
-            self._mark_left(left.node_id, [left.name], SlotName(left.service, left.slot))
+            self._left, self._left_before = _decode(saved.left), _decode(saved.left_before)
+
+
+def _encode(left: _Left) -> Iterator[types.LeftVolume]:
+    for node_id, copies in left.items():
+        for name, users in copies.items():
+            yield from (types.LeftVolume(node_id=node_id, name=name, **e._asdict()) for e in sorted(users))
+
+
+def _decode(saved: Iterable[types.LeftVolume]) -> _Left:
+    left: _Left = {}
+    for each in saved:
+        left.setdefault(each.node_id, {}).setdefault(each.name, set()).add(SlotName(each.service, each.slot))
+    return left

@@ -85,13 +85,13 @@ class Search:
         result = self._find()
         if result is None:
             return self._fresh()
-        if isinstance(result, Blocked) or not result.is_required:
+        if not isinstance(result, Found) or not result.is_required:
             return result
         obstacles = list(map(self._obstacle, result.nodes))
         free = [node for node, obstacle in zip(result.nodes, obstacles, strict=True) if not obstacle]
         return Found(free, is_required=True) if free else Blocked(obstacles[0])
 
-    def _find(self) -> Found | Blocked | None:
+    def _find(self) -> Found | Fresh | Blocked | None:
         task, stateful = self._task, self._spec.stateful
         if (given := self._transaction.peek(types.Node, task.node_id or task.chosen_node_id)) is not None:
             return Found([given], is_required=True)
@@ -122,7 +122,7 @@ class Search:
 
     def _join(self, copies: Iterable[Copy]) -> Found | None:
         """Return the nodes on which other services write to most of these copies."""
-        used = _most_active([e for e in self._allowed(copies) if e.writers.keys() - {self._own}])
+        used = _foremost([e for e in self._allowed(copies) if e.writers.keys() - {self._own}])
         counts = Counter(each.node.meta.id for each in used)
         most = max(counts.values(), default=0)
         return self._found([each for each in used if counts[each.node.meta.id] == most], is_required=False)
@@ -134,11 +134,11 @@ class Search:
         alone = (each for each in copies if not any(self._copies.on(self._task, each.node, written=True)))
         return self._join(alone) if is_single(self._spec) and not self._spec.stateful else None
 
-    def _join_stateful(self) -> Found | Blocked | None:
+    def _join_stateful(self) -> Found | Fresh | Blocked | None:
         """Return the nodes that have all the task's volumes that belong to stateful services."""
         needed: list[list[Copy]] = []
         for source in local_volumes(self._task.spec):
-            if isinstance(copies := self._stateful_copies(source), Blocked):
+            if not isinstance(copies := self._stateful_copies(source), list):
                 return copies
             needed += [copies] if copies else []
         counts = Counter(each.node.meta.id for copies in needed for each in copies)
@@ -150,15 +150,17 @@ class Search:
             )
         return self._found(common, is_required=True)
 
-    def _stateful_copies(self, source: str) -> list[Copy] | Blocked:
+    def _stateful_copies(self, source: str) -> list[Copy] | Fresh | Blocked:
         """Return the current copies of a volume that the constraints allow, if it is a stateful service's."""
         copies = self._copies.of_source(source, self._task)
         owned = [e for e in copies if any(e.users[slot] for slot in e.users.keys() - {self._own})]
-        current = _most_active([each for each in owned if each.writers]) or owned
         if is_pinned(self._task.spec.constraints):
-            return self._allowed(current)
-        if not current:
-            return self._copies_before_first_start(source, copies)
+            return self._allowed(owned)
+        current = _foremost([each for each in owned if each.writers] or owned)
+        if not any(_is_active(each) or _first_slot(each) <= 1 for each in current):
+            name = name_on(source, self._task, types.Node())
+            for owner in (e for e in self._transaction.scan(types.Service) if self._will_write(e, name)):
+                return self._copies_before_first_start(owner, source, copies)
         is_recovered = not all(each.is_certain for copy in current for each in copy.writers.values())
         if is_recovered and (unreported := self._unreported()):
             return self._await_reports(unreported, self._allowed(copies))
@@ -167,15 +169,21 @@ class Search:
             return self._ambiguous(rivals)
         return self._allowed(current)
 
-    def _copies_before_first_start(self, source: str, copies: Sequence[Copy]) -> list[Copy] | Blocked:
-        name = name_on(source, self._task, types.Node())
-        owner = next((e for e in self._transaction.scan(types.Service) if self._will_write(e, name)), None)
-        if owner is None:
-            return []
+    def _copies_before_first_start(
+        self, owner: types.Service, source: str, copies: Sequence[Copy]
+    ) -> list[Copy] | Fresh | Blocked:
+        """Return where a stateful service's first slot, which has no copy of its own, will look for one."""
         if owner.spec.mode == types.SERVICE_MODE_REPLICATED and not owner.spec.replicas:
-            usable = [each for each in copies if not each.is_left_behind]
-            if usable or source in self._written:  # a job may fill the volume for the service
+            if usable := [each for each in copies if not (each.is_left_behind or each.writers)]:
                 return self._allowed(usable)
+            if source in self._written:  # a job may fill the volume for the service
+                nodes = self._transaction.scan(types.Node)
+                constraints = () if self._task.spec.constraints else owner.spec.constraints
+                unfit = {each.meta.id for each in nodes if not allowed(constraints, each)}
+                avoid = frozenset(each.node.meta.id for each in copies if each.writers) | unfit
+                advice = f"service {owner.spec.name} could not use the volume on the other nodes"
+                return Fresh(avoid, advice) if avoid else []
+        name = name_on(source, self._task, types.Node())
         return Blocked(
             f"volume {name} belongs to the stateful service {owner.spec.name}, which has no node yet. Start "
             "that service, or constrain this one to a node"
@@ -323,6 +331,15 @@ class Search:
         return {name for each in filter(is_placed, earlier) for name in volumes_on(each, node)}
 
 
-def _most_active(copies: list[Copy]) -> list[Copy]:
-    """Return the copies whose writers are not scaled away, or else all."""
-    return [each for each in copies if any(e.is_active for e in each.writers.values())] or copies
+def _foremost(copies: list[Copy]) -> list[Copy]:
+    """Return the copies whose writers are not scaled away, or else those of the slot that returns first."""
+    first = min(map(_first_slot, copies), default=0)
+    return list(filter(_is_active, copies)) or [each for each in copies if _first_slot(each) == first]
+
+
+def _is_active(copy: Copy) -> bool:
+    return any(each.is_active for each in copy.writers.values())
+
+
+def _first_slot(copy: Copy) -> int:
+    return min(each.slot for each in copy.users or copy.writers)

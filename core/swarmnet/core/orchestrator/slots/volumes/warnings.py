@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
@@ -10,6 +12,8 @@ from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
 from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
 from swarmnet.core.orchestrator.slots.volumes.search import list_nodes
+
+_MAX_LISTED: Final = 5
 
 
 def empty_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Node]) -> Iterator[str]:
@@ -38,17 +42,15 @@ def outdated_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Nod
 
 def second_writers(copies: Copies, task: types.Task, nodes: Sequence[types.Node]) -> Iterator[str]:
     """Warn of each volume that another service writes to on one of the task's possible `nodes`."""
-    others = {
-        copy.name: (slot, node)
-        for node in nodes
-        for copy in copies.on(task, node, written=True)
-        for slot, writer in copy.writers.items()
-        if writer.is_active and slot.service != task.spec.name
-    }
+    others = defaultdict[str, list[str]](list)
+    for copy in (copy for node in nodes for copy in copies.on(task, node, written=True)):
+        for slot, writer in copy.writers.items():
+            if writer.is_active and slot.service != task.spec.name:
+                others[copy.name].append(f"{slot} on node {copy.node.hostname}")
     remedy = "scale that service to zero first" if is_job(task.spec) else "use another volume"
-    for name, (slot, node) in others.items():
+    for name, writers in others.items():
+        listed = ", ".join(writers[:_MAX_LISTED] + ["..."] * (len(writers) > _MAX_LISTED))
         yield (
             f"service {task.spec.name} {'may become' if nodes[1:] else 'is'} a second writer of volume "
-            f"{name} on node {node.hostname}, beside {slot}. Unless they can share it, mount it readonly or "
-            f"{remedy}"
+            f"{name}, beside {listed}. Unless they can share it, mount it readonly or {remedy}"
         )
