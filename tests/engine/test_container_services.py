@@ -165,3 +165,15 @@ async def test_docker_run_joins_attachable_network_until_container_is_removed(
     eventually(lambda: not engine.docker("ps", "-aq"), "all containers are removed")
     eventually(lambda: not cli.attached(_HOST, "open"), "the host has left the network")
     cli.ask("service rm echo")
+
+
+def test_docker_volume_is_reported_and_outlives_its_service(swarm: tuple[Swarm, Engine]) -> None:
+    cli, _ = swarm
+    mount, job = "--mount source=rows,target=/srv", "service create --detach --mode replicated-job"
+    cli.ask(f"service create --name db --stateful --stop-grace-period 0s {mount} {IMAGE} sleep 1000")
+    eventually(lambda: "db.1" in cli.ask("volume ls --format {{.LastUsedBy}}"), "the worker reports the slot")
+    cli.ask("service rm db")
+    cli.ask(f"{job} --name process {mount},readonly host true")
+    reason = f"volume rows on node {_HOST} would be empty"
+    eventually(lambda: reason in cli.ask("service ps --no-trunc process"), "the job says why it waits")
+    cli.ask("service rm process")

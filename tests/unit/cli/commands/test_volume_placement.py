@@ -322,6 +322,13 @@ def test_copy_that_was_not_chosen_is_left_behind(swarm):
     assert "stayed behind on node w2" in swarm.status()
 
 
+def test_job_goes_to_the_unused_volume_that_it_reads_rather_than_to_its_output(swarm):
+    swarm.give("w3")
+    swarm.give("w1", name="archives")
+    swarm.create("backup", JOB, READ, "--mount=source=archives,target=/out")
+    assert swarm.running_on("backup") == ["w3"]
+
+
 def test_job_follows_a_service_that_has_moved(swarm):
     swarm.create("files", WRITE)
     swarm.create("backup", JOB, READ)

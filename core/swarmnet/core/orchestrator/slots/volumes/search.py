@@ -219,10 +219,12 @@ class Search:
         return self._ambiguous(best) if found and found.is_required and found.nodes[1:] else found
 
     def _unused(self) -> list[Copy]:
-        """Return the copies that the slot could take. The volumes that it writes decide, if it has any."""
+        """Return the copies that the slot could take: of a job's input, or of what a service writes."""
+        read = set(local_volumes(self._task.spec)) - self._written
+        sources = (read or self._written) if is_job(self._spec) else (self._written or read)
         return [
             copy
-            for source in sorted(self._written) or local_volumes(self._task.spec)
+            for source in sorted(sources)
             for copy in self._copies.of_source(source, self._task)
             if self._own in copy.users
             or not (self._is_in_use(copy) or (self._is_siblings(copy) and not depends_on_slot(source)))
