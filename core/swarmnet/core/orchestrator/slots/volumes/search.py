@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from enum import IntEnum, auto
@@ -303,7 +304,8 @@ class Search:
     def _choice(self, copies: Sequence[Copy]) -> str:
         names = sorted({each.name for each in copies})
         places = (f"{name} on {list_nodes(e.node for e in copies if e.name == name)}" for name in names)
-        command = f"swarmnet volume choose --node NODE {'VOLUME' if names[1:] else names[0]} {self._own}"
+        volume = "VOLUME" if names[1:] else names[0]
+        command = f"swarmnet volume choose --node NODE {shlex.quote(volume)} {shlex.quote(str(self._own))}"
         return f"choose among {' and '.join(places)} with `{command}`"
 
     # Checks of the result
