@@ -117,12 +117,9 @@ class World:
         local.commit(self.state, lambda t: t.put(_with(t.edit(self.node(name)), fields)), self.now)
 
     def announce(self, name, departure):
-        local.edit(
-            self.state,
-            types.Node,
-            f"node-{name}",
-            lambda node: _with(node.capabilities, {"departure": departure}),
-        )
+        node = copy_of(self.node(name))
+        node.capabilities.departure = departure
+        local.commit(self.state, lambda t: t.put(node), self.now)
 
     def mark_down(self, name):
         self.hosts[name].is_connected = False
