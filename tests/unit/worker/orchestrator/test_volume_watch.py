@@ -2,10 +2,14 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.manager.dispatcher.registration import check_size
+from swarmnet.worker.orchestrator import volume_watch
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.volume_watch import VolumeWatch
@@ -86,3 +90,18 @@ async def test_report_fits_beside_many_images_and_keeps_stateful_volumes(tmp_pat
     check_size(hello)
     assert users(hello)[names[-1], False] == ["db"]
     assert len(users(hello)) + hello.capabilities.volumes.omitted == 3000
+
+
+@pytest.mark.parametrize("steps", range(6))
+async def test_watch_stops_although_a_scan_has_just_become_due(tmp_path, monkeypatch, steps):
+    monkeypatch.setattr(volume_watch, "_PAUSE_S", 0)
+    executors = SimpleNamespace(
+        names=[], statuses=dict, container_ids=tuple, volume_names=AsyncMock(return_value=[])
+    )
+    watch = VolumeWatch(tmp_path / "users", executors, lambda: None)
+    running = asyncio.create_task(watch.run())
+    for count, action in (10, watch.review), (steps, running.cancel), (10, tuple):
+        for _ in range(count):
+            await asyncio.sleep(0)
+        action()
+    assert not running.cancel(), "it still runs"

@@ -92,7 +92,8 @@ class VolumeWatch:
                 await self._scan()
                 await asyncio.sleep(_PAUSE_S)
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._due.wait(), _SCAN_S)
+                    async with asyncio.timeout(_SCAN_S):
+                        await self._due.wait()
         finally:
             await self._writer.close()
 
