@@ -149,7 +149,8 @@ class NetworkDriver:
         is_done, last_error = True, ""
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._wake.wait(), None if is_done else _RETRY_S)
+                async with asyncio.timeout(None if is_done else _RETRY_S):
+                    await self._wake.wait()
             self._wake.clear()
             try:
                 async with asyncio.timeout(_UPDATE_TIMEOUT_S):
