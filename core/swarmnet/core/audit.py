@@ -192,7 +192,8 @@ def _reason(state: State, old: types.KeyScope | None, new: types.KeyScope | None
         return new.reason or old.reason
     # Without holders, a whole rotation is one change. Reasons decide how events merge, and so their ids.
     if _current(new) - _current(old) < EPOCHS_SKIPPED and is_enabled(state, Feature.INSTANT_ROTATIONS):
-        return old.again_reason or old.reason or SCHEDULED
+        is_deferred = old.deferred_for and is_enabled(state, Feature.DEFERRED_REASONS)
+        return old.again_reason or old.reason or (NODE_DOWN if is_deferred else SCHEDULED)
     return "swarm recovered"
 
 

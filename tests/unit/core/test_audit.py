@@ -11,7 +11,7 @@ from tests.unit.manager.network.test_keymanager import NET, Swarm, task
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3, V0_4, V0_6
+from swarmnet.core.compat.version import V0_3, V0_4, V0_6, V0_7
 from swarmnet.core.limits import KEPT_EVENT_BYTES
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
@@ -365,5 +365,18 @@ def test_rotation_of_an_unused_network_is_logged_with_its_reason(reason: str) ->
     before = swarm.state.index
     if reason == "requested":
         swarm.ask("net-idle")
+    swarm.settle(after_s=61)
+    assert f"switch net-idle:2  ({reason})" in key_events(swarm.state, before)
+
+
+@pytest.mark.parametrize(("version", "reason"), [(V0_7, "node down"), (V0_6, "scheduled")])
+def test_rotation_after_the_last_holder_went_down_is_logged_alike_by_all_managers(version, reason) -> None:
+    swarm = Swarm()
+    local.set_version(swarm.state, version)
+    local.put(swarm.state, local.network("idle", "10.0.9.0/24", 9))
+    local.commit(swarm.state, lambda t: create_scope(t, "net-idle", local.NOW, 3600))
+    local.edit(swarm.state, types.KeyScope, "net-idle", lambda scope: scope.deferred_for.append(99))
+    before = swarm.state.index
+    swarm.settle()
     swarm.settle(after_s=61)
     assert f"switch net-idle:2  ({reason})" in key_events(swarm.state, before)
