@@ -95,3 +95,12 @@ def test_only_a_connection_to_the_predecessor_may_reach_an_unchecked_task(sent, 
 
 def test_successor_must_have_the_address():
     assert list(misassignments(round_of(LOST, replace(NEW, addresses=frozenset(["10.51.0.70"]))), []))
+
+
+@pytest.mark.parametrize(("retired", "is_wrong"), [(24, False), (12, True)])
+def test_dead_hosts_task_can_be_chosen_until_the_managers_retire_it(retired, is_wrong):
+    route = ToVirtualIp(source=CLIENT, address="10.51.0.64", port=80, protocol="tcp", servers=(SERVER,))
+    result = Result(replace(route, network="n1", service="sa"), 22.5, 25.5, "new 80")
+    round_ = round_of(LOST, replace(NEW, checks_port=True))
+    round_.lives["old"] = replace(round_.lives["old"], gone=10, retired=retired)
+    assert bool(list(Choices(round_, {"new": Times(unchecked=26)}).mistakes(result))) == is_wrong

@@ -77,6 +77,7 @@ class Observer:
             if id_ in old:
                 times = {"created": -math.inf, "serving": -math.inf}
             if id_ in self._exits and id_ not in after.ids():
+                times["retired"] = life.gone if life.gone < math.inf else -math.inf
                 times["alive"], times["gone"] = self._exits.pop(id_)
                 times["alive"] -= life.stop_s
             lives[id_] = replace(life, **times)

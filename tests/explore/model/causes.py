@@ -42,6 +42,8 @@ class Life:
     gone: float = inf
     stop_s: float = 0.0
     """How long its process stays after the stop signal, without serving."""
+    retired: float = -inf
+    """When the managers first listed it as ended. After a power cut, that is long after `gone`."""
 
 
 class Change(Enum):

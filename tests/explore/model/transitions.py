@@ -77,7 +77,8 @@ class Choices:
         is_repeated = result.target.protocol == "tcp" and result.finished - result.sent >= _SYN_RETRY_S
         for each in self._round.lives_of(task.owner):
             if each.created < task.created and each.addresses & task.addresses:
-                was_known = result.sent < each.gone + self._round.pace.limit_s(NEWS_S)
+                # A balancer keeps a service's last task, even on a dead host, until the managers retire it.
+                was_known = result.sent < max(each.gone, each.retired) + self._round.pace.limit_s(NEWS_S)
                 if (is_repeated and was_known) or self._judge.open(
                     Harm.FROZEN, self._path(each, result), result
                 ):
