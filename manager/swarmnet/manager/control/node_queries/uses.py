@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.updates import specs_held
+from swarmnet.core.orchestrator.slots.volumes.names import name_on
 from swarmnet.core.orchestrator.tasks import is_wanted
-from swarmnet.core.orchestrator.templates import OPENING, expand, task_context
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
 
@@ -37,10 +35,8 @@ def uses_on(
 
 def expand_names(state: State, task: types.Task, names: Iterable[str]) -> Iterator[str]:
     """Yield names such as `data-{{.Task.Slot}}` as they are for a task on its node."""
-    node = state.get(types.Node, task.node_id) or types.Node()
-    for name in names:
-        with suppress(InvalidArgument):  # the task is rejected, and has no such volume
-            yield expand(name, task_context(task, node)) if OPENING in name else name
+    node = state.get(types.Node, task.node_id) or types.Node(meta=types.Meta(id=task.node_id))
+    return (name_on(name, task, node) for name in names)
 
 
 def _replacement_specs(state: State, ended: types.Task) -> Iterator[types.ServiceSpec]:

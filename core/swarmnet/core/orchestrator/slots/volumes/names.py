@@ -20,7 +20,9 @@ def slot_task(service: types.Service, slot: int) -> types.Task:
 def name_on(source: str, task: types.Task, node: types.Node) -> str:
     """Return a name such as `data-{{.Task.Slot}}` as it would be for the task on the node."""
     if OPENING in source:
-        there = types.Task(service_id=task.service_id, slot=task.slot, node_id=node.meta.id, spec=task.spec)
+        there = types.Task(
+            meta=task.meta, service_id=task.service_id, slot=task.slot, node_id=node.meta.id, spec=task.spec
+        )
         with suppress(InvalidArgument):  # the worker rejects such a task
             return expand(source, task_context(there, node))
     return source
