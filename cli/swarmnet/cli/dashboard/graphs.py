@@ -10,8 +10,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.flows import flow_row
 from swarmnet.cli.dashboard.snapshot import memoized
-from swarmnet.cli.output.printing import first_few
 from swarmnet.core.network.policy import mode_of
+from swarmnet.core.text.lists import first_few
 
 MAX_EDGES: Final = 60
 

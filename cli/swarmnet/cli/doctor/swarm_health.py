@@ -17,7 +17,7 @@ from swarmnet.cli.doctor import quorum
 from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding, make_finding
 from swarmnet.cli.output.durations import human_duration, until
-from swarmnet.cli.output.printing import first_few, pluralize
+from swarmnet.cli.output.printing import pluralize
 from swarmnet.core import abilities
 from swarmnet.core.abilities import Ability
 from swarmnet.core.compat import wording
@@ -35,6 +35,7 @@ from swarmnet.core.orchestrator.task_display import (
     return_advice,
     task_name,
 )
+from swarmnet.core.text.lists import first_few
 from swarmnet.core.text.timestamps import seconds
 
 CLOCK_SKEW_S: Final = 1.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import click
@@ -101,11 +101,6 @@ def shorten(text: str, longest: int = SHORT_TEXT) -> str:
 
 def pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
-
-
-def first_few(names: Collection[str], most: int = 5) -> str:
-    """Join the first `most` names with commas, and append the number of the rest."""
-    return ", ".join(list(names)[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
 def sorted_map(pairs: Mapping[str, str]) -> dict[str, str]:

@@ -11,6 +11,7 @@ from swarmnet.core.compat import wording
 from swarmnet.core.errors import NotAManager, NotSupportedHere, SwarmnetError
 from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.orchestrator import service_egress
+from swarmnet.core.text.lists import first_few
 
 _MAX_LISTED: Final = 20
 
@@ -101,5 +102,4 @@ def _reach(port: types.PublishedPort) -> str:
 
 
 def _listed(noun: str, items: Sequence[str]) -> str:
-    more = f" and {len(items) - _MAX_LISTED} more" if len(items) > _MAX_LISTED else ""
-    return f"{noun}{'s' if len(items) > 1 else ''} {', '.join(items[:_MAX_LISTED])}{more}"
+    return f"{noun}{'s' if len(items) > 1 else ''} {first_few(items, _MAX_LISTED)}"

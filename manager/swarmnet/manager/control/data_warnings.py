@@ -22,6 +22,7 @@ from swarmnet.core.orchestrator.slots.volumes.search import Blocked, is_single
 from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.orchestrator.templates import OPENING
 from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.lists import first_few
 
 _STATEFUL: Final = f"--stateful, or the label {STATEFUL}=true in a stack file or with docker"
 _MAX_LISTED: Final = 50
@@ -154,5 +155,4 @@ def removal_warnings(transaction: Transaction, node: types.Node) -> Iterator[str
 
 
 def _list(items: Sequence[str]) -> str:
-    more = len(items) - _MAX_LISTED
-    return ", ".join(items[:_MAX_LISTED]) + (f", and {more} more" if more > 0 else "")
+    return first_few(items, _MAX_LISTED)

@@ -13,13 +13,14 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import until
-from swarmnet.cli.output.printing import Listing, Row, echo, first_few, list_options
+from swarmnet.cli.output.printing import Listing, Row, echo, list_options
 from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.filters import Filter, Matcher
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.network.keys.skipped_nodes import skipped
+from swarmnet.core.text.lists import first_few
 
 KEYS: Final = Listing(
     {

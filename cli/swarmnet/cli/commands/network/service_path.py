@@ -9,7 +9,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor.findings import EXIT_DEGRADED
-from swarmnet.cli.output.printing import Listing, Row, echo, first_few, pluralize
+from swarmnet.cli.output.printing import Listing, Row, echo, pluralize
+from swarmnet.core.text.lists import first_few
 
 HOPS: Final = Listing(
     {"Node": "NODE", "Name": "NAME", "Address": "ADDRESS", "Tasks": "TASKS", "Published": "PUBLISHED"},

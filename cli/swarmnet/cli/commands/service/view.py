@@ -9,7 +9,7 @@ from typing import Final
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.output.durations import ago, rfc3339
-from swarmnet.cli.output.printing import Listing, Row, first_few, labels_text, shorten
+from swarmnet.cli.output.printing import Listing, Row, labels_text, shorten
 from swarmnet.cli.parsing.filters import Matcher, has_label
 from swarmnet.cli.parsing.values import port_text
 from swarmnet.core.ids import SHORT_ID_LENGTH
@@ -22,6 +22,7 @@ from swarmnet.core.orchestrator.task_display import (
     task_name,
 )
 from swarmnet.core.orchestrator.tasks import is_wanted
+from swarmnet.core.text.lists import first_few
 
 SERVICES: Final = Listing(
     {

@@ -15,11 +15,12 @@ from swarmnet.cli.commands.swarm.credentials import warn_of_locked_out
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import duration_option
-from swarmnet.cli.output.printing import echo, first_few
+from swarmnet.cli.output.printing import echo
 from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.cli.parsing.arguments import FILE, read_text
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import Conflict, InvalidArgument, SwarmnetError
+from swarmnet.core.text.lists import first_few
 from swarmnet.core.text.saved_text import unindented
 
 if TYPE_CHECKING:

@@ -21,6 +21,7 @@ from swarmnet.core.orchestrator.slots.volumes.names import depends_on_slot, name
 from swarmnet.core.orchestrator.slots.volumes.twins import are_twins, find_twin, twin_reason
 from swarmnet.core.orchestrator.tasks import is_placed
 from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.lists import first_few
 
 _MAX_LISTED: Final = 8
 
@@ -66,7 +67,7 @@ def seeks_copies(spec: types.ServiceSpec) -> bool:
 
 def list_nodes(nodes: Iterable[types.Node]) -> str:
     names = sorted({each.meta.id: each.hostname for each in nodes}.values())
-    return ", ".join(names[:_MAX_LISTED] + ["..."] * (len(names) > _MAX_LISTED))
+    return first_few(names, _MAX_LISTED)
 
 
 class Search:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
@@ -12,8 +11,7 @@ from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
 from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
 from swarmnet.core.orchestrator.slots.volumes.search import list_nodes
-
-_MAX_LISTED: Final = 5
+from swarmnet.core.text.lists import first_few
 
 
 def empty_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Node]) -> Iterator[str]:
@@ -49,8 +47,7 @@ def second_writers(copies: Copies, task: types.Task, nodes: Sequence[types.Node]
                 others[copy.name].append(f"{slot} on node {copy.node.hostname}")
     remedy = "scale that service to zero first" if is_job(task.spec) else "use another volume"
     for name, writers in others.items():
-        listed = ", ".join(writers[:_MAX_LISTED] + ["..."] * (len(writers) > _MAX_LISTED))
         yield (
             f"service {task.spec.name} {'may become' if nodes[1:] else 'is'} a second writer of volume "
-            f"{name}, beside {listed}. Unless they can share it, mount it readonly or {remedy}"
+            f"{name}, beside {first_few(writers)}. Unless they can share it, mount it readonly or {remedy}"
         )
