@@ -20,9 +20,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.manager.control.networks import put_network
 from swarmnet.manager.loops.loop import AGAIN
 from swarmnet.manager.network.acks import Acknowledgements
+from swarmnet.manager.network.creation import put_network
 from swarmnet.manager.network.keymanager import KeyManager
 from swarmnet.manager.orchestrator.allocator import Allocator
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator

@@ -31,8 +31,8 @@ from swarmnet.core.store.state import Applied, Object, State, Transaction
 from swarmnet.core.text.timestamps import duration, seconds, stamp
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.cluster_secrets import secrets_of
-from swarmnet.manager.cluster.cluster_creation import create_cluster, parse_cluster_options
 from swarmnet.manager.network.keymanager import create_scope
+from swarmnet.manager.transitions.cluster_creation import create_cluster, parse_cluster_options
 
 STARTUP_HEARTBEAT_S: Final = 60.0
 """The heartbeat period until all workers have connected, which takes more than three default periods."""

@@ -28,7 +28,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import duration
 from swarmnet.host.node.identity import new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Subject
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 
 MANAGERS: Final = 3
 TIMEOUT_S: Final = 300.0

@@ -27,9 +27,9 @@ from swarmnet.manager.ca.authority import Subject
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import issuing
-from swarmnet.manager.cluster.recovery import state_on_disk
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions.recovery import state_on_disk
 from swarmnet.worker.session.reconnection import probe_managers
 
 

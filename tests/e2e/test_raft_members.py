@@ -28,9 +28,9 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.node.channel import node_channel
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Member, message_of
 from swarmnet.manager.raft.node import RaftNode, Tuning, Wire
-from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.server.peer_tls import PeerSecurity
 
 

@@ -127,8 +127,7 @@ ASCENDING = {
         limits.NODE_QUERY_TIMEOUT_S,
     ),
     "a tag's lookup at a silent registry, and then at the workers": (
-        value("host.registry.jobs._RESOLVE_TIMEOUT_S")
-        + value("manager.control.specs.image_digests._WORKERS_S"),
+        value("host.registry.jobs._RESOLVE_TIMEOUT_S") + value("manager.control.image_digests._WORKERS_S"),
         CALL_S,
     ),
     "a policy's confirmation by a silent node": (

@@ -16,7 +16,7 @@ from tests.unit.local_raft import edit, set_version
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.store import Store
 
 OBJECTS: Final = (types.Service, types.Network, types.Secret, types.Config)

@@ -18,11 +18,11 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.schema import new_state
 from swarmnet.manager.control.context import Ask, ControlContext, OpenExec
 from swarmnet.manager.control.servicer import Control
+from swarmnet.manager.identity import Caller, CallerRole, current_caller, set_caller
 from swarmnet.manager.network.inventories import Inventories
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
-from swarmnet.manager.server.identity import Caller, CallerRole, current_caller, set_caller
 from swarmnet.manager.store import Store
 
 Call: TypeAlias = Callable[[Control], Awaitable[object]]

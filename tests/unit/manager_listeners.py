@@ -23,9 +23,9 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.status import TRAILER, decode
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
+from swarmnet.manager.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.admission import Rpc, claimed_caller, source_of
 from swarmnet.manager.server.bootstrap import BootstrapService, Issuer
-from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.local import LocalService
 from swarmnet.manager.server.pipeline import Pipelines
 from swarmnet.manager.server.role_check import OpenStreams

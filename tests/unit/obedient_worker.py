@@ -12,7 +12,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.assignment_deltas import Merger
 from swarmnet.manager.dispatcher.service import DispatcherService
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 
 LOCAL_PEER = SimpleNamespace(peer=lambda: "ipv4:127.0.0.1:40000")
 """The gRPC context of a session."""

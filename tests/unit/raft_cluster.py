@@ -21,10 +21,10 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Joined, Member, end_of, from_proto, to_proto
 from swarmnet.manager.raft.node import RaftNode, RaftService, Tuning, Wire
 from swarmnet.manager.server.admission import nodes_admission
-from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.server.interceptor import Interceptor
 from swarmnet.manager.server.peer_tls import PeerSecurity
 from swarmnet.manager.server.tls import SERVER_OPTIONS, nodes_server

@@ -20,8 +20,8 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.status import TRAILER, encode
 from swarmnet.host.node.identity import Identity, make_request
 from swarmnet.manager.ca.authority import Authority, Subject
-from swarmnet.manager.dispatcher.attachments import not_attachable
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
+from swarmnet.manager.network.endpoints import not_attachable
 from swarmnet.manager.server.tls import bootstrap_server, nodes_server
 
 CLUSTER, WORKER, ATTACHED = "c" * 25, "w" * 25, "a" * 25

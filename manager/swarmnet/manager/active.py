@@ -33,13 +33,12 @@ from swarmnet.manager.cluster.encryption_at_rest import AutolockReconciler, eras
 from swarmnet.manager.cluster.host_worker import HostWorker, report_worker
 from swarmnet.manager.cluster.notices import ManagerNotices
 from swarmnet.manager.cluster.role_manager import RoleManager
-from swarmnet.manager.compat.old_leaders import check_forwardable
 from swarmnet.manager.control.context import ControlContext
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.dispatcher.uplink import HostUplink
 from swarmnet.manager.lag import LoopLag
-from swarmnet.manager.loops.leader import Leader
+from swarmnet.manager.leader import Leader
 from swarmnet.manager.loops.leadership import Leadership
 from swarmnet.manager.metrics import RaftReading, Reading, read_swarm
 from swarmnet.manager.network.steps import awaited_nodes
@@ -51,6 +50,7 @@ from swarmnet.manager.raft.transport.wire import Wire
 from swarmnet.manager.server.authorizer import Authorizer
 from swarmnet.manager.server.bootstrap import BootstrapService, CertificateService, Issuer
 from swarmnet.manager.server.connection_limits import ConnectionLimiter
+from swarmnet.manager.server.old_leaders import check_forwardable
 from swarmnet.manager.server.peer_tls import PeerSecurity
 from swarmnet.manager.server.peers import Peers
 from swarmnet.manager.server.pipeline import Pipelines

@@ -47,21 +47,6 @@ from swarmnet.manager.active import ActiveManager
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.tokens import token_of
-from swarmnet.manager.cluster.address_change import for_joining, remember
-from swarmnet.manager.cluster.cluster_creation import parse_cluster_options
-from swarmnet.manager.cluster.demotion import hand_over, wait_for_demotion
-from swarmnet.manager.cluster.departure import check_may_leave, depart
-from swarmnet.manager.cluster.init_and_join import FIRST_LEAD_S, init_swarm, join_swarm
-from swarmnet.manager.cluster.own_identity import own_identity, stored_identity, temporary_identity
-from swarmnet.manager.cluster.promotion import become_manager
-from swarmnet.manager.cluster.recovery import (
-    check_majority_lost,
-    force_new_cluster,
-    restore_swarm,
-    unconfirmed_workers,
-    unencrypted_networks,
-)
-from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
 from swarmnet.manager.daemon_state import (
     SEE_INFO,
     Active,
@@ -77,16 +62,31 @@ from swarmnet.manager.daemon_state import (
     describe,
     manager_of,
 )
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.metrics import Reading
 from swarmnet.manager.raft.storage import directory
 from swarmnet.manager.server.forward import Swarm
-from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.server.local import LocalService
 from swarmnet.manager.server.locked_listener import LockedListener
 from swarmnet.manager.server.pipeline import Pipelines
 from swarmnet.manager.server.rate_limit import Attempts
 from swarmnet.manager.server.server import STOP_GRACE_S, make_socket_server
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions.address_change import for_joining, remember
+from swarmnet.manager.transitions.cluster_creation import parse_cluster_options
+from swarmnet.manager.transitions.demotion import hand_over, wait_for_demotion
+from swarmnet.manager.transitions.departure import check_may_leave, depart
+from swarmnet.manager.transitions.init_and_join import FIRST_LEAD_S, init_swarm, join_swarm
+from swarmnet.manager.transitions.own_identity import own_identity, stored_identity, temporary_identity
+from swarmnet.manager.transitions.promotion import become_manager
+from swarmnet.manager.transitions.recovery import (
+    check_majority_lost,
+    force_new_cluster,
+    restore_swarm,
+    unconfirmed_workers,
+    unencrypted_networks,
+)
+from swarmnet.manager.transitions.role_change import RoleChange, RoleChangeFile
 
 log = structlog.get_logger()
 

@@ -134,8 +134,8 @@ class ManagerLoop(uvloop.Loop):
 
 async def _serve(settings: Settings) -> None:
     """Run the daemon until SIGTERM or SIGINT. Raise if one of its parts fails."""
-    from swarmnet.manager.cluster.address_change import follow_host
     from swarmnet.manager.daemon import Daemon
+    from swarmnet.manager.transitions.address_change import follow_host
 
     loop = asyncio.get_running_loop()
     stopped = asyncio.Event()

@@ -22,9 +22,9 @@ from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.daemon.metrics import labelled
 from swarmnet.manager.lag import LoopLag
-from swarmnet.manager.loops.slices import in_slices
 from swarmnet.manager.raft.status import Histogram, RaftMetrics, RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
+from swarmnet.manager.slices import in_slices
 
 K = TypeVar("K", bound=tuple[str, ...])
 

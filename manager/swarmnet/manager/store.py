@@ -30,7 +30,7 @@ from swarmnet.core.store.state import (
 )
 from swarmnet.host.runtime.switch_interval import join_yielding_gil
 from swarmnet.manager.barrier import SharedBarrier
-from swarmnet.manager.loops.slices import CALLER_TURNS, Turns
+from swarmnet.manager.slices import CALLER_TURNS, Turns
 
 T = TypeVar("T")
 _ATTEMPTS: Final = 20

@@ -16,9 +16,9 @@ from swarmnet.core.network.leases import Egress, Mount
 from swarmnet.worker.assignment import split_attachments
 from swarmnet.worker.attach import source
 from swarmnet.worker.attach.attacher import Attacher
+from swarmnet.worker.attach.contract import BadNamespace
 from swarmnet.worker.attach.records import Records
 from swarmnet.worker.network.interface import NetworkStatus, SandboxStatus
-from swarmnet.worker.plugins.client import BadNamespace
 from swarmnet.worker.plugins.docker_driver import NetworkDriver
 
 NETWORK = types.Network(meta=types.Meta(id="id-of-apps"), name="apps", attachable=True, internal=True)

@@ -10,8 +10,8 @@ import pytest
 from tests.unit.fake_swarm import Host, make_host
 from tests.unit.sample_swarm import answers
 
+from swarmnet.cli.commands.progress import Screen
 from swarmnet.cli.main import INTERRUPTED, _is_plain
-from swarmnet.cli.output.progress import Screen
 
 
 @pytest.fixture

@@ -18,9 +18,9 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.identity.unlock_key import parse_unlock_key
 from swarmnet.manager import active, daemon
-from swarmnet.manager.cluster import init_and_join
 from swarmnet.manager.raft.transport.wire import Wire
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions import init_and_join
 
 _CALLS = (
     (active, "make_nodes_server"),

@@ -12,8 +12,8 @@ from tests.waiting import until
 
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.core.errors import FailedPrecondition, NotAManager, SwarmLocked, SwarmnetError
-from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
+from swarmnet.manager.transitions.role_change import RoleChange, RoleChangeFile
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.core.compat.version import V0_5
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.schema import new_state
-from swarmnet.manager.compat.old_leaders import check_forwardable
+from swarmnet.manager.server.old_leaders import check_forwardable
 
 
 @pytest.mark.parametrize("method", ["CreateService", "UpdateService"])

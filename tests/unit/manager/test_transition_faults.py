@@ -29,7 +29,7 @@ FORCE = local.InitRequest(force_new_cluster=True)
 
 @pytest.fixture(autouse=True)
 def quick_timers(monkeypatch):
-    monkeypatch.setattr("swarmnet.manager.cluster.promotion._RETRY_S", 0.01)
+    monkeypatch.setattr("swarmnet.manager.transitions.promotion._RETRY_S", 0.01)
     monkeypatch.setattr(daemon, "_CLOCK_CHECK_S", 0.02)
 
 

@@ -37,11 +37,11 @@ REVIEWED: Final = {
     ): "The key file is damaged, so nothing can open the state. "
     "The state is erased only after a quorum has removed the manager.",
     (
-        "manager/cluster/own_identity.py",
+        "manager/transitions/own_identity.py",
         "Restore the missing files",
     ): "Certificate and state are unusable. A quorum removes the manager first.",
     (
-        "manager/cluster/role_change.py",
+        "manager/transitions/role_change.py",
         "Remove this manager on another one.",
     ): "A role change record is unreadable. A quorum removes the manager first.",
     # Managers that were removed or cloned
@@ -62,7 +62,7 @@ REVIEWED: Final = {
         "cli/commands/swarm/backup.py",
         "  To reuse such a host",
     ): "After `init --force-new-cluster` or `restore`, following the advice to compare the states.",
-    ("manager/cluster/demotion.py", "this manager was demoted"): "The swarm committed the demotion.",
+    ("manager/transitions/demotion.py", "this manager was demoted"): "The swarm committed the demotion.",
     # Unreachable managers, while a quorum has all changes
     (
         "cli/doctor/quorum.py",
@@ -78,11 +78,11 @@ REVIEWED: Final = {
         "To remove another manager",
     ): "A manager asks to remove a different manager.",
     (
-        "manager/cluster/recovery.py",
+        "manager/transitions/recovery.py",
         "Remove lost managers",
     ): "`--force-new-cluster` while there is a leader.",
     (
-        "manager/control/specs/releases.py",
+        "manager/compat/releases.py",
         "Upgrade it to",
     ): "There is a leader, and another manager is too old for the request.",
     (
@@ -102,11 +102,11 @@ REVIEWED: Final = {
     ): "A joining manager leaves: the message names what may be lost.",
     ("manager/raft/node.py", "Its state would be lost"): "The only manager is leaving.",
     (
-        "manager/cluster/departure.py",
+        "manager/transitions/departure.py",
         "Bring the other managers back first",
     ): "A manager leaves, and the others have no majority: the message says that changes may be lost.",
     (
-        "manager/cluster/departure.py",
+        "manager/transitions/departure.py",
         "Use `--force`",
     ): "The last manager leaves: the message says that all is lost.",
     ("cli/commands/swarm/backup.py", "\nTo restore it"): "A backup was made.",

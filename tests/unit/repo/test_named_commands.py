@@ -40,7 +40,7 @@ NEEDS_NO_QUOTES: Final = {
     "core/network/firewall/egress.py": {"e"},  # in an nft rule, not a command
     "host/system/kernel_setup.py": {"argument", "modules", "package", "system.manager"},
     "host/node/enrol.py": {"wanted"},
-    "manager/control/lookup.py": {"command"},
+    "manager/specs/lookup.py": {"command"},
     # Validated names
     "cli/commands/network/service_path.py": {"hop.network", "name"},
     "client/convergence.py": {"name"},
@@ -54,8 +54,8 @@ NEEDS_NO_QUOTES: Final = {
     "manager/control/node_queries/service_path.py": {"name"},
     "manager/control/secrets.py": {"request.name"},
     "manager/control/services.py": {"taken"},
-    "manager/control/specs/references.py": {"command", "name"},
-    "manager/control/specs/warnings.py": {"service"},
+    "manager/specs/references.py": {"command", "name"},
+    "manager/specs/warnings.py": {"service"},
     "manager/orchestrator/rollbacks.py": {"name"},
     # Text that is already shell syntax
     "cli/commands/network/cluster_store.py": {"what"},

@@ -13,12 +13,12 @@ import click
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.node_refs import host_ref, resolve_filters
+from swarmnet.cli.commands.progress import RETRY_DELAYS_S
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import parse_time
 from swarmnet.cli.output.formatting import print_line
 from swarmnet.cli.output.printing import Document, json_format_option
-from swarmnet.cli.output.progress import RETRY_DELAYS_S
 from swarmnet.cli.parsing.filters import Filter, Matcher
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import InvalidArgument, OutcomeUnknown, SwarmnetError, Unavailable

@@ -11,9 +11,9 @@ from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.progress import follow, newer_of
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo, echo_warnings
-from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.core.errors import Conflict
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.impairments import cut_off_nodes

@@ -11,10 +11,10 @@ from typing import Final
 import click
 
 from swarmnet.api.v1 import control_pb2, usage_pb2
+from swarmnet.cli.commands.progress import Screen
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor.findings import EXIT_DEGRADED
 from swarmnet.cli.output.printing import Listing, Row, echo, table_format_option
-from swarmnet.cli.output.progress import Screen
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.cli.parsing.values import size_text

@@ -11,12 +11,12 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.commands.network.key import describe_skipped
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.doctor import quorum
 from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding, make_finding
 from swarmnet.cli.output.durations import human_duration, until
+from swarmnet.cli.output.key_warnings import describe_skipped
 from swarmnet.cli.output.printing import pluralize
 from swarmnet.core import abilities
 from swarmnet.core.abilities import Ability

@@ -22,7 +22,7 @@ from swarmnet.core.identity.tokens import root_digest
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, CLOCK_SKEW_S, ROOT_LIFETIME_S
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.node.identity import new_key, private_pem
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 
 _SKEW: Final = timedelta(seconds=CLOCK_SKEW_S)
 _MAX_CSR_BYTES: Final = 16 * 1024

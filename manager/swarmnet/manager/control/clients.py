@@ -25,11 +25,11 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.authority import subject_of
 from swarmnet.manager.ca.roots import trusted_roots
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
-from swarmnet.manager.server.identity import Caller
+from swarmnet.manager.identity import Caller
 from swarmnet.manager.server.key_check import check_key, list_older_client
 from swarmnet.manager.server.role_check import check_recognized
+from swarmnet.manager.specs import lookup
 
 
 class ClientHandlers(HandlerGroup):

@@ -15,17 +15,16 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import Conflict, InvalidArgument, NotFound, OutcomeUnknown, SwarmnetError
-from swarmnet.core.ids import make_id
 from swarmnet.core.store.calls import NO_CALL, Call, find_created, first_applied
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.system import disk
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.paging import by_creation, list_page
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
 from swarmnet.manager.raft.transport.link import Absence
 from swarmnet.manager.server.operator_audit import operator_event
+from swarmnet.manager.specs import lookup
 from swarmnet.manager.store import Store
 
 
@@ -223,10 +222,6 @@ class HandlerGroup:
         """Return a node's hostname, or an empty string if the node no longer exists."""
         node = self._store.state.get(types.Node, node_id)
         return node.hostname if node is not None else ""
-
-
-def new_id() -> str:
-    return make_id(secrets.token_bytes(16))
 
 
 def check_version(

@@ -14,7 +14,7 @@ from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.core.store.calls import NO_CALL, Call
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control.context import HandlerGroup
-from swarmnet.manager.control.specs.warnings import warnings_of
+from swarmnet.manager.specs.warnings import warnings_of
 from swarmnet.manager.store import Store
 
 _MAX_CHANGES: Final = 2048

@@ -15,8 +15,8 @@ from swarmnet.core.store.state import Event
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.paging import PAGE_BYTES, join_parts
-from swarmnet.manager.loops.slices import in_slices
 from swarmnet.manager.server.refusals import sanitize_refusals
+from swarmnet.manager.slices import in_slices
 from swarmnet.manager.store import Subscription
 
 

@@ -11,10 +11,10 @@ from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.paging import by_creation, list_page
 from swarmnet.manager.network.keymanager import request_rotation
+from swarmnet.manager.specs import lookup
 
 _BATCH_SIZE: Final = 100
 """The maximum number of scopes whose rotation one Raft command requests."""

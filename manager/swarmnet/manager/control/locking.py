@@ -12,7 +12,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.control.context import HandlerGroup
-from swarmnet.manager.server.identity import current_caller
+from swarmnet.manager.identity import current_caller
 
 
 def change_lock(transaction: Transaction, request: control.UpdateClusterRequest) -> bool:

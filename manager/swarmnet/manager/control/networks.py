@@ -9,7 +9,7 @@ from typing import Final, Protocol
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse
+from swarmnet.core.errors import FailedPrecondition, InUse
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.networks import (
     build_network,
@@ -25,15 +25,14 @@ from swarmnet.core.orchestrator.tasks import is_attachment, is_wanted
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.control import lookup
+from swarmnet.manager.compat.releases import check_managers_of_network
 from swarmnet.manager.control.context import HandlerGroup, check_version
-from swarmnet.manager.control.specs.references import check_unused
-from swarmnet.manager.control.specs.releases import check_managers_of_network
-from swarmnet.manager.control.specs.sent_specs import export_network, record_sent_network
-from swarmnet.manager.dispatcher.attachments import not_attachable
-from swarmnet.manager.network.allocator import allocate_network
-from swarmnet.manager.network.keymanager import create_scope
+from swarmnet.manager.network.creation import put_network
+from swarmnet.manager.network.endpoints import not_attachable
 from swarmnet.manager.orchestrator import leases
+from swarmnet.manager.specs import lookup
+from swarmnet.manager.specs.references import check_unused
+from swarmnet.manager.specs.sent_specs import export_network, record_sent_network
 
 _ENDING_S: Final = 8.0
 """The time that RemoveNetwork waits for stopping tasks if the call has no deadline."""
@@ -140,18 +139,6 @@ class NetworkHandlers(HandlerGroup):
         error = not_attachable(network, request.image, request.command)
         self._context.refused(error, network)
         raise error
-
-
-def put_network(transaction: Transaction, network: types.Network, now: float) -> None:
-    """Store a new network after allocating its VNI, port, first key and, if it has none, a subnet."""
-    mesh = next((each for each in transaction.scan(types.Network) if each.ingress), None)
-    if network.ingress and mesh is not None:
-        raise AlreadyExists(
-            f"Ingress network ({mesh.meta.id}) already exists", hint=f"Remove network {mesh.name} first."
-        )
-    allocate_network(transaction, network)
-    transaction.put(network)
-    create_scope(transaction, network.meta.id, now, seconds(transaction.cluster().key_rotation_period))
 
 
 def _check_unused(transaction: Transaction, network: types.Network) -> None:

@@ -15,15 +15,15 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.cluster.roles import check_majority, check_promotable, check_role
 from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.data_warnings import drain_warnings, removal_warnings
 from swarmnet.manager.control.locking import lock_status
 from swarmnet.manager.control.slot_data import left_on
+from swarmnet.manager.identity import current_caller
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.keymanager import rekey_without
 from swarmnet.manager.network.removal_warnings import plaintext_warnings
-from swarmnet.manager.server.identity import current_caller
+from swarmnet.manager.specs import lookup
 
 
 class NodeHandlers(HandlerGroup):

@@ -18,7 +18,7 @@ from swarmnet.core.errors import Conflict, InvalidArgument, ResourceExhausted
 from swarmnet.core.ids import is_id
 from swarmnet.core.limits import PIPELINE_ANSWER_BYTES
 from swarmnet.core.store.state import Object, State
-from swarmnet.manager.loops.slices import in_slices
+from swarmnet.manager.slices import in_slices
 
 A = TypeVar("A", bound=Message)
 

@@ -17,12 +17,12 @@ from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.control import lookup
+from swarmnet.manager.compat.releases import check_managers_of_network, require_feature
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.policy_check import check_connection
-from swarmnet.manager.control.specs.releases import check_managers_of_network, require_feature
-from swarmnet.manager.control.specs.sent_specs import export_network
 from swarmnet.manager.network import steps
+from swarmnet.manager.specs import lookup
+from swarmnet.manager.specs.sent_specs import export_network
 
 
 class PolicyHandlers(HandlerGroup):

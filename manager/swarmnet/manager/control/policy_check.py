@@ -16,7 +16,7 @@ from swarmnet.core.orchestrator.attached import attached_spec
 from swarmnet.core.orchestrator.service_egress import access_of_service
 from swarmnet.core.store.state import State
 from swarmnet.core.text.hostport import host_of
-from swarmnet.manager.control import lookup
+from swarmnet.manager.specs import lookup
 
 
 def check_connection(state: State, request: control.CheckPolicyRequest) -> control.CheckPolicyResponse:

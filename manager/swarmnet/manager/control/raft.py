@@ -15,9 +15,9 @@ from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.text.timestamps import duration
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.raft.member import Member
+from swarmnet.manager.specs import lookup
 
 log = structlog.get_logger()
 

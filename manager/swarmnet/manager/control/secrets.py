@@ -12,10 +12,10 @@ from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_SECRET_BYTES
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup, check_version
-from swarmnet.manager.control.specs.references import check_unused, file_ids
-from swarmnet.manager.control.specs.templates import check_template
+from swarmnet.manager.specs import lookup
+from swarmnet.manager.specs.references import check_unused, file_ids
+from swarmnet.manager.specs.templates import check_template
 
 
 class SecretHandlers(HandlerGroup):

@@ -24,9 +24,11 @@ from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.calls import Call, call_of, check_same_call
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.control import lookup
+from swarmnet.manager.compat.releases import check_managers
+from swarmnet.manager.control import image_updates
 from swarmnet.manager.control.context import HandlerGroup, check_version
 from swarmnet.manager.control.data_warnings import service_warnings
+from swarmnet.manager.control.image_digests import Lookup, Resolver
 from swarmnet.manager.control.keys import missed_key_hint
 from swarmnet.manager.control.paging import Position, list_page
 from swarmnet.manager.control.policy import check_nodes_confine, check_rules
@@ -37,24 +39,22 @@ from swarmnet.manager.control.slot_data import (
     volume_waits,
     waiting_slots,
 )
-from swarmnet.manager.control.specs import image_updates
-from swarmnet.manager.control.specs.addresses import record_upcoming, resolve_addresses
-from swarmnet.manager.control.specs.image_digests import Lookup, Resolver
-from swarmnet.manager.control.specs.ports import keep_allocated_ports, resolve_ports
-from swarmnet.manager.control.specs.registry_auth import check_same_credentials, store_credentials
-from swarmnet.manager.control.specs.releases import check_managers
-from swarmnet.manager.control.specs.sent_specs import export_service, is_same, record_sent_service
-from swarmnet.manager.control.specs.service_spec import (
+from swarmnet.manager.identity import current_caller
+from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
+from swarmnet.manager.specs import lookup
+from swarmnet.manager.specs.addresses import record_upcoming, resolve_addresses
+from swarmnet.manager.specs.ports import keep_allocated_ports, resolve_ports
+from swarmnet.manager.specs.registry_auth import check_same_credentials, store_credentials
+from swarmnet.manager.specs.sent_specs import export_service, is_same, record_sent_service
+from swarmnet.manager.specs.service_spec import (
     check_host_health_options,
     check_host_tasks,
     check_replicas,
     validated_spec,
 )
-from swarmnet.manager.control.specs.task_spec import resolve_files
-from swarmnet.manager.control.specs.templates import check_templates
-from swarmnet.manager.control.specs.warnings import access_warnings, warnings_of
-from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
-from swarmnet.manager.server.identity import current_caller
+from swarmnet.manager.specs.task_spec import resolve_files
+from swarmnet.manager.specs.templates import check_templates
+from swarmnet.manager.specs.warnings import access_warnings, warnings_of
 
 
 class ServiceHandlers(HandlerGroup):

@@ -15,7 +15,7 @@ from swarmnet.core.orchestrator.task_table import as_listed_change
 from swarmnet.core.store.objects import WATCHABLE
 from swarmnet.core.store.state import TABLES, Event, Object
 from swarmnet.manager.control.context import HandlerGroup
-from swarmnet.manager.control.specs.sent_specs import export_network, export_service
+from swarmnet.manager.specs.sent_specs import export_network, export_service
 
 _KINDS: Final[dict[int, type[Object]]] = {
     control.ObjectKind.Value(f"OBJECT_KIND_{TABLES[kind].upper()}"): kind

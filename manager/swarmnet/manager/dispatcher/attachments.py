@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -29,7 +28,6 @@ from swarmnet.core.errors import (
     NotFound,
     ResourceExhausted,
     SwarmnetError,
-    SwarmScoped,
     Unavailable,
 )
 from swarmnet.core.ids import check_name
@@ -49,16 +47,17 @@ from swarmnet.core.orchestrator.tasks import is_attachment, is_ended, is_wanted
 from swarmnet.core.store.calls import Call, call_of, find_created
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
+from swarmnet.manager.compat.releases import check_extra_hosts
 from swarmnet.manager.compat.task_attachments import wait_until_placed
-from swarmnet.manager.control import lookup
-from swarmnet.manager.control.specs.addresses import reserving_service
-from swarmnet.manager.control.specs.image_digests import DIGEST
-from swarmnet.manager.control.specs.releases import check_extra_hosts
-from swarmnet.manager.control.specs.service_spec import validated_spec
-from swarmnet.manager.control.specs.templates import check_templates
 from swarmnet.manager.network.allocator import claim_address
 from swarmnet.manager.network.endpoint_keys import sign_endpoints
-from swarmnet.manager.network.endpoints import NetworkFull, can_store_endpoints, check_names, create_endpoint
+from swarmnet.manager.network.endpoints import (
+    NetworkFull,
+    can_store_endpoints,
+    check_names,
+    create_endpoint,
+    not_attachable,
+)
 from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.orchestrator.scheduler_filters import (
     FIXED,
@@ -67,6 +66,10 @@ from swarmnet.manager.orchestrator.scheduler_filters import (
     no_suitable_node,
 )
 from swarmnet.manager.orchestrator.scheduler_usage import Usage
+from swarmnet.manager.specs import lookup
+from swarmnet.manager.specs.addresses import reserving_service
+from swarmnet.manager.specs.service_spec import DIGEST, validated_spec
+from swarmnet.manager.specs.templates import check_templates
 from swarmnet.manager.store import Store
 
 _LONGEST_REQUEST_ID: Final = 128
@@ -78,12 +81,6 @@ Refused = Callable[[SwarmnetError, types.Network], None]
 
 class NodeFull(ResourceExhausted):
     """The error for a node that has reached its limit of attachments on all networks together."""
-
-
-def not_attachable(network: types.Network, image: str, command: Sequence[str]) -> SwarmScoped:
-    """Return the error for an attachment to a network that only services may use."""
-    what = shlex.join([image, *command]) if image else "IMAGE COMMAND..."
-    return SwarmScoped.of_network(network.name, what)
 
 
 class Attachments:

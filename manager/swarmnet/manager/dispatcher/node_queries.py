@@ -10,7 +10,7 @@ from typing import Final
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.limits import NODE_QUERY_TIMEOUT_S
 from swarmnet.manager.dispatcher.session import WorkerSession
-from swarmnet.manager.loops.slices import Turns
+from swarmnet.manager.slices import Turns
 
 _NOT_CONNECTED: Final = "it has no session with the managers"
 _TIMED_OUT: Final = f"no answer within {NODE_QUERY_TIMEOUT_S:g} s"

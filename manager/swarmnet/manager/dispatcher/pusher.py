@@ -19,7 +19,7 @@ from swarmnet.core.orchestrator.slots.nodes import Presence, presence_of
 from swarmnet.core.store.state import Event
 from swarmnet.manager.dispatcher.assignment import KINDS, Assignments
 from swarmnet.manager.dispatcher.session import WorkerSession, closing_message
-from swarmnet.manager.loops.slices import SLICE_S, in_slices
+from swarmnet.manager.slices import SLICE_S, in_slices
 from swarmnet.manager.store import Store, Subscription
 
 COALESCE_S: Final = 0.001

@@ -63,12 +63,12 @@ from swarmnet.manager.dispatcher.registration import (
 )
 from swarmnet.manager.dispatcher.session import WorkerSession, closing_message, copy_error
 from swarmnet.manager.dispatcher.uplink import Uplink
+from swarmnet.manager.identity import current_caller
 from swarmnet.manager.loops.loop import Batch, Loop
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import rekey_for_worker, request_limited_rotation
 from swarmnet.manager.orchestrator import leases
 from swarmnet.manager.server.admission import source_of
-from swarmnet.manager.server.identity import current_caller
 from swarmnet.manager.server.key_check import check_key
 from swarmnet.manager.server.role_check import check_confirmed, check_worker
 from swarmnet.manager.store import Store

@@ -17,8 +17,8 @@ from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES
 from swarmnet.core.network.keys.rotation import Ack
 from swarmnet.core.store.state import State
-from swarmnet.manager.loops.slices import SLICE_S
 from swarmnet.manager.network.inventories import Inventories
+from swarmnet.manager.slices import SLICE_S
 
 T = TypeVar("T")
 _NONE: Final[Mapping[str, Ack]] = {}

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmScoped
 from swarmnet.core.network.dns_names import is_domain_name
 from swarmnet.core.network.endpoints import MAX_NAMES_BYTES
 from swarmnet.core.store.state import Transaction
@@ -59,3 +60,9 @@ def create_endpoint(
     )
     sign_endpoints(transaction, [endpoint])
     transaction.put(endpoint)
+
+
+def not_attachable(network: types.Network, image: str, command: Sequence[str]) -> SwarmScoped:
+    """Return the error for an attachment to a network that only services may use."""
+    what = shlex.join([image, *command]) if image else "IMAGE COMMAND..."
+    return SwarmScoped.of_network(network.name, what)

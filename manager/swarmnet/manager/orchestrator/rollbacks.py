@@ -11,10 +11,10 @@ from __future__ import annotations
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.control.specs.addresses import resolve_addresses
-from swarmnet.manager.control.specs.ports import resolve_ports
-from swarmnet.manager.control.specs.sent_specs import record_sent_service, sent_form
-from swarmnet.manager.control.specs.service_spec import check_image
+from swarmnet.manager.specs.addresses import resolve_addresses
+from swarmnet.manager.specs.ports import resolve_ports
+from swarmnet.manager.specs.sent_specs import record_sent_service, sent_form
+from swarmnet.manager.specs.service_spec import check_image
 
 
 def prepare_rollback(transaction: Transaction, service: types.Service, now: float) -> None:

@@ -17,11 +17,11 @@ from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.orchestrator import generic_resources, service_egress
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.constraints import Constraint, has_platform, parse_constraints
-from swarmnet.core.orchestrator.image_names import untagged
 from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.placement import host_ports
 from swarmnet.core.orchestrator.slots.nodes import is_shutting_down
 from swarmnet.manager.orchestrator.scheduler_usage import Usage
+from swarmnet.manager.specs.service_spec import has_image
 
 _MAX_NAMED: Final = 3
 """The maximum number of nodes that an explanation lists by name."""
@@ -223,12 +223,6 @@ def _is_available(needs: Requirements, node: types.Node) -> bool:
     if node.availability == types.AVAILABILITY_PAUSE and task.slot and task.node_id and not task.stand_in:
         return True
     return task.spec.mesh or node.availability == types.AVAILABILITY_ACTIVE
-
-
-def has_image(capabilities: types.NodeCapabilities, image: str) -> bool:
-    """Report whether a node can run an image: it is `host`, it is in the store, or Docker can pull it."""
-    names = {image, untagged(image)}
-    return image == "host" or not names.isdisjoint(capabilities.images) or "docker" in capabilities.executors
 
 
 FENCED: Final = Filter(

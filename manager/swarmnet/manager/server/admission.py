@@ -22,7 +22,7 @@ from swarmnet.api.v1 import ca_pb2, control_pb2, dispatcher_pb2, local_pb2, opti
 from swarmnet.api.v1.options_pb2 import Roles
 from swarmnet.core.errors import PermissionDenied, SwarmnetError, Unauthenticated
 from swarmnet.core.identity.listed_keys import credential_in, decode_credential
-from swarmnet.manager.server.identity import Caller, CallerRole
+from swarmnet.manager.identity import Caller, CallerRole
 
 FORWARDED_NODE: Final = "swarmnet-forwarded-node"
 FORWARDED_ROLE: Final = "swarmnet-forwarded-role"

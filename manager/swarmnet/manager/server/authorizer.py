@@ -18,8 +18,8 @@ from swarmnet.core.errors import NoLeader, SwarmnetError, Unauthenticated, Unava
 from swarmnet.core.identity.listed_keys import accepts_node, credential_in
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.cluster.root_rotation import Callers
+from swarmnet.manager.identity import Caller, UnlistedKey, current_caller
 from swarmnet.manager.server.admission import Rpc
-from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller
 from swarmnet.manager.server.key_check import (
     ListedClients,
     LocalKeyCheck,

@@ -32,10 +32,10 @@ from swarmnet.manager.ca.tokens import role_of
 from swarmnet.manager.cluster.cluster_version import guard_admission
 from swarmnet.manager.cluster.node_names import claim_name
 from swarmnet.manager.cluster.roles import check_role
-from swarmnet.manager.control.context import new_id
+from swarmnet.manager.identity import Caller, CallerRole, current_caller
+from swarmnet.manager.ids import new_id
 from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.server.client_certificates import ClientIssuer
-from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.key_check import check_key
 from swarmnet.manager.server.reissue import Refused, check_reissue
 from swarmnet.manager.store import Store

@@ -31,10 +31,10 @@ from swarmnet.core.store.events import CREDENTIALS_RENEW
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.host.node.identity import Identity
-from swarmnet.manager.control.context import new_id
-from swarmnet.manager.control.specs.releases import require_feature
+from swarmnet.manager.compat.releases import require_feature
+from swarmnet.manager.identity import Caller, CallerRole, current_caller
+from swarmnet.manager.ids import new_id
 from swarmnet.manager.server.admission import PeerContext
-from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.operator_audit import operator_event, operator_name
 from swarmnet.manager.store import Store
 

@@ -35,6 +35,7 @@ from swarmnet.core.status import error_in
 from swarmnet.core.store.secrecy import redact
 from swarmnet.host.aio.streams import preserve_status
 from swarmnet.host.daemon.tracing import TRACEPARENT, TRACING
+from swarmnet.manager.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.admission import (
     FORWARDED_CREDENTIAL,
     FORWARDED_NODE,
@@ -44,7 +45,6 @@ from swarmnet.manager.server.admission import (
     Rpc,
     peer_host,
 )
-from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 
 LEADER_WAIT_S: Final = 3.0
 _BY_LEADER: Final = "the leader says so"

@@ -17,9 +17,9 @@ from google.protobuf.message import DecodeError, Message
 from swarmnet.core.errors import Internal, SwarmnetError
 from swarmnet.core.status import RENEW, Refusal, refusal_of
 from swarmnet.host.daemon.tracing import TRACING
+from swarmnet.manager.identity import Caller, UnlistedKey, current_caller, set_caller
 from swarmnet.manager.server.admission import Admit, PeerContext
 from swarmnet.manager.server.forward import is_from_leader
-from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller, set_caller
 from swarmnet.manager.server.quotas import Quotas, Release, nothing_to_release
 from swarmnet.manager.server.stream_context import StreamContext
 

@@ -40,8 +40,8 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.aio.ticks import until_tick_s
 from swarmnet.manager.ca.authority import subject_of
+from swarmnet.manager.identity import NODE_ROLES, Caller, CallerRole, UnlistedKey
 from swarmnet.manager.raft.transport.trust import Trust
-from swarmnet.manager.server.identity import NODE_ROLES, Caller, CallerRole, UnlistedKey
 from swarmnet.manager.store import Store
 
 log = structlog.get_logger()

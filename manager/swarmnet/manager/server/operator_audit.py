@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.identity.clients import known_client
 from swarmnet.core.store.state import State
-from swarmnet.manager.server.identity import Caller, current_caller
+from swarmnet.manager.identity import Caller, current_caller
 
 
 def operator_name(state: State, caller: Caller, node_id: str) -> str:

@@ -15,8 +15,8 @@ from swarmnet.core.identity.key_exchange import negotiated_group
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.system import libc
 from swarmnet.manager.ca.authority import subject_of
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.transport.trust import Judge, Trust, trust_all
-from swarmnet.manager.server.identity import CallerRole
 
 _PROTOCOL: Final = "swarmnet-raft/1"
 

@@ -30,9 +30,9 @@ from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.aio.deadlines import Deadlines
 from swarmnet.host.aio.outbox import Outbox
 from swarmnet.host.daemon.tracing import TRACEPARENT, TRACING
+from swarmnet.manager.identity import Caller, current_caller, set_caller
 from swarmnet.manager.server.admission import FORWARDED_CREDENTIAL, FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
 from swarmnet.manager.server.forward import Gateway
-from swarmnet.manager.server.identity import Caller, current_caller, set_caller
 from swarmnet.manager.server.interceptor import Interceptor
 from swarmnet.manager.server.quotas import Release, nothing_to_release
 

@@ -20,7 +20,7 @@ from swarmnet.core.limits import (
     READER_STREAMS,
     WORKER_STREAMS,
 )
-from swarmnet.manager.server.identity import Caller, CallerRole
+from swarmnet.manager.identity import Caller, CallerRole
 
 Release: TypeAlias = Callable[[], None]
 _STREAMS: Final = {CallerRole.WORKER: WORKER_STREAMS, CallerRole.READER: READER_STREAMS}

@@ -8,8 +8,8 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import PermissionDenied, SwarmnetError, SwarmScoped, Unauthenticated
 from swarmnet.manager.event_window import WINDOW_S, Deliver, EventWindow
+from swarmnet.manager.identity import current_caller
 from swarmnet.manager.server.admission import PeerContext, claimed_caller, peer_host
-from swarmnet.manager.server.identity import current_caller
 
 MAX_DISTINCT_REFUSALS: Final = 32
 """Distinct (reason, node, address, scope) groups per window. Further refusals are grouped by reason only."""

@@ -24,7 +24,7 @@ from swarmnet.core.identity.listed_keys import credential_of, is_listed
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.ca.authority import proven_key, subject_of
 from swarmnet.manager.ca.roots import trusted_roots
-from swarmnet.manager.server.identity import Caller, CallerRole
+from swarmnet.manager.identity import Caller, CallerRole
 from swarmnet.manager.server.role_check import check_worker
 
 Refused = Callable[[str, SwarmnetError], None]

@@ -18,8 +18,8 @@ from swarmnet.core.identity.clients import CLIENT_KINDS, is_client_accepted, kno
 from swarmnet.core.identity.roles import wanted_role
 from swarmnet.core.store.state import Event, State
 from swarmnet.host.aio.cancellation import Cancellable
+from swarmnet.manager.identity import NODE_ROLES, Caller, current_caller
 from swarmnet.manager.server.admission import service_of
-from swarmnet.manager.server.identity import NODE_ROLES, Caller, current_caller
 from swarmnet.manager.server.server import AUTHORITY, CONTROL, DISPATCHER
 from swarmnet.manager.store import Store
 

@@ -18,6 +18,7 @@ from grpc_reflection.v1alpha import reflection
 from swarmnet.api.v1 import ca_pb2, control_pb2, dispatcher_pb2, local_pb2, raft_pb2
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.node.identity import Identity
+from swarmnet.manager.identity import Caller
 from swarmnet.manager.server.admission import (
     Admit,
     PeerContext,
@@ -30,7 +31,6 @@ from swarmnet.manager.server.client_certificates import renewal_due
 from swarmnet.manager.server.connection_limits import MAX_CONNECTIONS_PER_ADDRESS
 from swarmnet.manager.server.forward import Gateway, Swarm
 from swarmnet.manager.server.health import Health
-from swarmnet.manager.server.identity import Caller
 from swarmnet.manager.server.interceptor import Interceptor, Note
 from swarmnet.manager.server.pipeline import PipelineHandler, Pipelines
 from swarmnet.manager.server.rate_limit import RateLimiter

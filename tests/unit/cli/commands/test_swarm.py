@@ -17,7 +17,7 @@ from swarmnet.api.v1 import ca_pb2, local_pb2
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmScoped
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 
 TOKEN = f"SWMTKN-1-{'d' * 50}-{'s' * 25}"
 REFUSAL = SwarmScoped(

@@ -17,9 +17,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat import wording
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.identity.node_status import set_node_message
-from swarmnet.manager.cluster.recovery import become_only_manager
 from swarmnet.manager.dispatcher.registration import register
 from swarmnet.manager.store import Store
+from swarmnet.manager.transitions.recovery import become_only_manager
 
 pytestmark = pytest.mark.slow
 

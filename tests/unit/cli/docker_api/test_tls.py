@@ -35,7 +35,7 @@ from swarmnet.client.client import Client
 from swarmnet.core.errors import InvalidArgument, Unauthenticated, Unavailable
 from swarmnet.host.node.identity import new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 
 CLUSTER = "cluster"
 Connection: TypeAlias = "tuple[asyncio.StreamReader, asyncio.StreamWriter]"

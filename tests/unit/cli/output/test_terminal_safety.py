@@ -18,8 +18,8 @@ from tests.unit.cli.test_golden import COMMANDS, OBJECTS, forms, host  # noqa: F
 from tests.unit.fake_swarm import END, Host
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.cli.commands.progress import Screen
 from swarmnet.cli.output import printing
-from swarmnet.cli.output.progress import Screen
 from swarmnet.core.errors import NotFound, SwarmnetError
 from swarmnet.core.text.plain import plain
 

@@ -22,7 +22,7 @@ from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.host.node import enrol as enrol_module
 from swarmnet.host.node.enrol import Enrolment, enrol
 from swarmnet.manager.ca.authority import Authority
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 
 GENUINE, IMPOSTOR = StandIn(), StandIn()
 """The swarm that the token names, and the swarm of a man in the middle."""

@@ -23,7 +23,7 @@ from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.node.renewal import Renewal
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.files import ManagerFiles
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 
 START = datetime.now(UTC)
 

@@ -20,7 +20,7 @@ from swarmnet.host.node.identity import Identity, make_request, new_key, signing
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.tokens import role_of, token_of
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 CLUSTER, NODE = "c" * 25, "n" * 25

@@ -12,9 +12,9 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
-from swarmnet.manager.cluster.own_identity import own_identity
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions.own_identity import own_identity
 
 
 def identity() -> Identity:

@@ -17,8 +17,8 @@ from swarmnet.core.identity.certificates import digest_of, is_anchored
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.roots import issuing, trusted_roots
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.server.bootstrap import note_certificate
-from swarmnet.manager.server.identity import CallerRole
 
 NOW = datetime.now(UTC)
 STEPS = 500

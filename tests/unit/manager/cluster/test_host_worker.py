@@ -16,7 +16,7 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NoLeader
 from swarmnet.manager.cluster.host_worker import MAX_MISSED_POLLS, HostWorker
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.store import Store
 
 CLUSTER = "cluster-a"

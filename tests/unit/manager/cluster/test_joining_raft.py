@@ -13,10 +13,10 @@ from tests.unit.stand_in_manager import WORKER, StandIn
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
 from swarmnet.host.aio import reachability
 from swarmnet.host.node.enrol import Enrolment
-from swarmnet.manager.cluster import init_and_join
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Member
-from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.server.tls import nodes_server
+from swarmnet.manager.transitions import init_and_join
 
 
 class Leader(raft_pb2_grpc.RaftServicer):

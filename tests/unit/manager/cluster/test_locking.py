@@ -41,11 +41,11 @@ from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.cluster import encryption_at_rest
 from swarmnet.manager.cluster.encryption_at_rest import AutolockReconciler
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.raft.storage import directory
 from swarmnet.manager.raft.storage.directory import Storage
 from swarmnet.manager.raft.storage.disk import REAL_DISK, replace_file
 from swarmnet.manager.raft.storage.seal import DataKey, load_data_keys
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.server.rate_limit import ATTEMPT_PAUSE_S, Attempts
 from swarmnet.manager.store import Store
 

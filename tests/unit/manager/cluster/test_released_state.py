@@ -22,11 +22,11 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.daemon.directories import claim
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
-from swarmnet.manager.cluster.recovery import become_only_manager, revoke_credentials, state_on_disk
 from swarmnet.manager.orchestrator.allocator import Allocator
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions.recovery import become_only_manager, revoke_credentials, state_on_disk
 
 CLIENTS = {
     "0.1.0": [],

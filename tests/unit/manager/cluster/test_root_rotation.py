@@ -28,8 +28,8 @@ from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.roots import checked_root, issuing, trusted_roots
 from swarmnet.manager.ca.tokens import token_of
 from swarmnet.manager.cluster import root_rotation
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.server.bootstrap import BootstrapService, CertificateService, Issuer
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.store import Store
 
 NOW = datetime.now(UTC)

@@ -10,7 +10,7 @@ from tests.unit.willing_workers import rest
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.store.state import State
-from swarmnet.manager.control import lookup
+from swarmnet.manager.specs import lookup
 from swarmnet.manager.store import Store
 
 

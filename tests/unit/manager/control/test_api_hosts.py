@@ -13,7 +13,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.manager.control.servicer import Control
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.store import Store
 
 MANAGER, WORKER = "node-m2", "node-w3"

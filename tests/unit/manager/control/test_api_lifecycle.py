@@ -16,9 +16,9 @@ from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NoLeader
 from swarmnet.core.schema import new_state
-from swarmnet.manager.cluster.cluster_creation import parse_cluster_options
 from swarmnet.manager.loops.leadership import Leadership
 from swarmnet.manager.store import Store
+from swarmnet.manager.transitions.cluster_creation import parse_cluster_options
 
 
 class Loops:

@@ -11,7 +11,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.manager.control.servicer import Control
-from swarmnet.manager.control.specs.ports import MAX_PORTS, MAX_SOURCES
+from swarmnet.manager.specs.ports import MAX_PORTS, MAX_SOURCES
 from swarmnet.manager.store import Store
 
 HOST, UDP = types.PUBLISH_MODE_HOST, types.PORT_PROTOCOL_UDP

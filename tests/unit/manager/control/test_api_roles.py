@@ -27,16 +27,16 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Subject, subject_of
-from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import KeyManager
 from swarmnet.manager.raft.member import Joined, LogEnd, Member
 from swarmnet.manager.raft.transport.service import RaftService
 from swarmnet.manager.server.bootstrap import CertificateService, Issuer
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.server.role_check import check_may_join, check_recognized
 from swarmnet.manager.server.server import AUTHORITY, BOOTSTRAP, CONTROL, DISPATCHER
 from swarmnet.manager.store import Store
+from swarmnet.manager.transitions.role_change import RoleChange, RoleChangeFile
 
 MANAGER, WORKER, NONE = types.ROLE_MANAGER, types.ROLE_WORKER, types.ROLE_UNSPECIFIED
 READY, DOWN, UNKNOWN = types.NODE_STATE_READY, types.NODE_STATE_DOWN, types.NODE_STATE_UNKNOWN

@@ -30,8 +30,8 @@ from swarmnet.core.identity.clients import is_client_accepted, remove_all_client
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Authority, subject_of
 from swarmnet.manager.control.servicer import Control
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.server.bootstrap import CertificateService, Issuer
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.server.key_check import list_older_client
 from swarmnet.manager.server.role_check import OpenStreams, check_recognized
 from swarmnet.manager.server.server import AUTHORITY, CONTROL

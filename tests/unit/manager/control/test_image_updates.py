@@ -22,7 +22,7 @@ from swarmnet.core.errors import (
 from swarmnet.core.identity.clients import remove_all_clients
 from swarmnet.core.ids import STACK_IMAGE_LABEL, STACK_LABEL
 from swarmnet.host.registry import jobs
-from swarmnet.manager.server.identity import set_caller
+from swarmnet.manager.identity import set_caller
 
 ONE, TWO, FOREIGN = (f"sha256:{each * 64}" for each in "123")
 APP = "registry.test:5000/app"

@@ -26,7 +26,7 @@ from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.liveness import Liveness
 from swarmnet.manager.dispatcher.registration import register
 from swarmnet.manager.dispatcher.service import Statuses
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 
 
 @pytest.fixture

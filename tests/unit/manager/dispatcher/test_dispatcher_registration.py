@@ -19,7 +19,7 @@ from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgum
 from swarmnet.core.identity.node_status import has_left, is_refused
 from swarmnet.manager.dispatcher.admission import NEW_REASON_S, QUIET_S, RETURN_S
 from swarmnet.manager.dispatcher.registration import DataPathAddresses
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.store import Store
 
 READY, UNKNOWN, DOWN = types.NODE_STATE_READY, types.NODE_STATE_UNKNOWN, types.NODE_STATE_DOWN

@@ -23,7 +23,7 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import Cause, FailedPrecondition, NotSupportedHere, SwarmnetError, Unavailable
 from swarmnet.host.node.channel import node_channel
 from swarmnet.manager.dispatcher.exec_sessions import ExecSessions
-from swarmnet.manager.server.identity import current_caller
+from swarmnet.manager.identity import current_caller
 from swarmnet.worker.session.exec_sessions import ExecSessions as WorkerSessions
 
 __all__ = ["pair"]

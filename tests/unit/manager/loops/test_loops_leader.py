@@ -20,8 +20,8 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
 from swarmnet.manager.cluster.role_manager import RoleManager
 from swarmnet.manager.dispatcher.service import DispatcherService
+from swarmnet.manager.leader import Leader, keep_running
 from swarmnet.manager.loops import loop as loop_module
-from swarmnet.manager.loops.leader import Leader, keep_running
 from swarmnet.manager.loops.loop import AGAIN, Loop
 from swarmnet.manager.network.keymanager import request_rotation
 from swarmnet.manager.raft.member import Member

@@ -6,7 +6,7 @@ import asyncio
 from itertools import pairwise
 
 from swarmnet.core.schema import new_state
-from swarmnet.manager.loops.slices import CALLER_TURNS
+from swarmnet.manager.slices import CALLER_TURNS
 from swarmnet.manager.store import Store
 
 

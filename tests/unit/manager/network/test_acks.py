@@ -13,8 +13,8 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import MAX_NETWORKS
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
-from swarmnet.manager.loops.slices import SLICE_S
 from swarmnet.manager.network.acks import Acknowledgements
+from swarmnet.manager.slices import SLICE_S
 
 
 class Slow(Acknowledgements):

@@ -18,7 +18,6 @@ from swarmnet.core.network.endpoints import Endpoint, number_of, public_key, sig
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.manager.cluster.recovery import become_only_manager
 from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher.assignment import _common
 from swarmnet.manager.loops.loop import AGAIN
@@ -27,6 +26,7 @@ from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, OVERLAP_S, Endpoi
 from swarmnet.manager.orchestrator import allocator, scheduler
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.store import Store
+from swarmnet.manager.transitions.recovery import become_only_manager
 
 OLD = SecretBytes(bytes(range(32)))
 MANAGER = types.Node(meta=types.Meta(id="node-m2"), role=types.ROLE_MANAGER, hostname="m2", index=9)

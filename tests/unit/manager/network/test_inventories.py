@@ -11,8 +11,8 @@ from swarmnet.core.compat.version import V0_5, V0_6
 from swarmnet.core.network.datapath.desired import network_name
 from swarmnet.core.store.state import Applied, Transaction
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.manager.cluster.recovery import become_only_manager
 from swarmnet.manager.dispatcher.registration import register
+from swarmnet.manager.transitions.recovery import become_only_manager
 
 W3 = "node-w3"
 

@@ -25,6 +25,7 @@ from swarmnet.core.compat.version import V0_3
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.ca.authority import Authority
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Member, message_of
 from swarmnet.manager.raft.storage.snapshot import MAX_SNAPSHOT_BYTES
 from swarmnet.manager.raft.transport.codec import PROBE, encode
@@ -32,7 +33,6 @@ from swarmnet.manager.raft.transport.connection import Connection
 from swarmnet.manager.raft.transport.link import Absence
 from swarmnet.manager.raft.transport.trust import Judge, Trust, trust_all
 from swarmnet.manager.raft.transport.wire import Wire
-from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.server.locked_listener import LockedListener
 from swarmnet.manager.server.peer_tls import PeerSecurity
 

@@ -48,8 +48,8 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.status import refusal_of
 from swarmnet.host.daemon.tracing import TRACEPARENT, TRACING
 from swarmnet.host.node.channel import node_channel
+from swarmnet.manager.identity import Caller, CallerRole
 from swarmnet.manager.server import forward
-from swarmnet.manager.server.identity import Caller, CallerRole
 from swarmnet.manager.server.interceptor import refuse
 from swarmnet.manager.server.pipeline import Pipelines
 from swarmnet.manager.store import Store

@@ -47,6 +47,7 @@ from swarmnet.core.status import RENEW
 from swarmnet.host.node.channel import bootstrap_channel, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.ca.authority import Authority
+from swarmnet.manager.identity import Caller, CallerRole
 from swarmnet.manager.server.admission import (
     FORWARDED_NODE,
     FORWARDED_ROLE,
@@ -55,7 +56,6 @@ from swarmnet.manager.server.admission import (
     nodes_admission,
     roles_of,
 )
-from swarmnet.manager.server.identity import Caller, CallerRole
 from swarmnet.manager.server.rate_limit import BURST, RATE_PER_S, RateLimiter
 from swarmnet.manager.server.server import close, make_bootstrap_server
 

@@ -45,8 +45,8 @@ from swarmnet.core.limits import MAX_MESSAGE_BYTES, PIPELINE_ANSWER_BYTES, PIPEL
 from swarmnet.core.status import decode
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity
+from swarmnet.manager.identity import Caller, CallerRole
 from swarmnet.manager.server import interceptor, pipeline
-from swarmnet.manager.server.identity import Caller, CallerRole
 
 GET_CLUSTER = control.GetClusterRequest().SerializeToString()
 

@@ -15,10 +15,10 @@ from tests.unit.manager.server.test_listed_keys import MANAGER, W1, WORKER, Keys
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT, V0_2
 from swarmnet.core.errors import FailedPrecondition, NoLeader, PermissionDenied, Unauthenticated, Unavailable
+from swarmnet.manager.identity import UnlistedKey, set_caller
 from swarmnet.manager.raft.transport.trust import Trust
 from swarmnet.manager.server.admission import RPCS
 from swarmnet.manager.server.authorizer import Authorizer
-from swarmnet.manager.server.identity import UnlistedKey, set_caller
 from swarmnet.manager.server.server import AUTHORITY, CONTROL, DISPATCHER, RAFT
 
 M2 = "node-m2"

@@ -32,8 +32,8 @@ from swarmnet.host.node.identity import make_request
 from swarmnet.manager.ca.authority import Authority, Subject, subject_of
 from swarmnet.manager.cluster import root_rotation
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
+from swarmnet.manager.identity import Caller, CallerRole, UnlistedKey, set_caller
 from swarmnet.manager.raft.transport.trust import Trust
-from swarmnet.manager.server.identity import Caller, CallerRole, UnlistedKey, set_caller
 from swarmnet.manager.server.key_check import BEHIND_S, ListedClients, LocalKeyCheck, check_key, list_own_key
 
 W1, WORKER, MANAGER = "node-w1", CallerRole.WORKER, CallerRole.MANAGER

@@ -9,9 +9,9 @@ import pytest
 from tests.unit.manager_listeners import AS_MANAGER, MANAGER, certificate
 
 from swarmnet.host.node.identity import Identity
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.server import peers as peers_module
-from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.server.peers import Peers
 
 ME = "x" * 25

@@ -17,7 +17,7 @@ from swarmnet.api.v1 import control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grp
 from swarmnet.core.errors import ResourceExhausted
 from swarmnet.core.limits import CALLER_REQUEST_BYTES, CALLER_RUNNING_CALLS, WORKER_STREAMS
 from swarmnet.host.node.channel import await_response, node_channel
-from swarmnet.manager.server.identity import Caller, CallerRole
+from swarmnet.manager.identity import Caller, CallerRole
 from swarmnet.manager.server.quotas import Quotas
 
 AS_READER = certificate(CallerRole.READER, "r" * 25)

@@ -29,7 +29,7 @@ from swarmnet.core.errors import (
 )
 from swarmnet.manager.control.context import ControlContext
 from swarmnet.manager.control.servicer import Control
-from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.server.refusals import MAX_DISTINCT_REFUSALS, Refusals
 
 BAD_TOKEN = BadToken("A valid join token is necessary to join this cluster")

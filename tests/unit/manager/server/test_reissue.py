@@ -15,8 +15,8 @@ from swarmnet.core.errors import FailedPrecondition, Unauthenticated
 from swarmnet.core.identity.certificates import validity_problem
 from swarmnet.host.node.identity import SigningRequest, make_request
 from swarmnet.manager.ca.authority import Authority, Subject
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.server.bootstrap import BootstrapService, Issuer
-from swarmnet.manager.server.identity import CallerRole
 
 KEY = make_request()
 

@@ -15,7 +15,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.host.node.channel import bootstrap_channel, node_channel
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.server.peer_tls import PeerSecurity
 from swarmnet.manager.server.tls import bootstrap_server, nodes_server
 

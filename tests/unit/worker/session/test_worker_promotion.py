@@ -21,7 +21,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmnet.host.node.enrol import identity_from_take_over
 from swarmnet.host.node.identity import MANAGER, Identity, make_request
-from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.identity import CallerRole
 from swarmnet.worker.session import promotion as promotion_module
 
 

@@ -39,11 +39,11 @@ from swarmnet.core.network.datapath.desired import LocalEndpoint
 from swarmnet.core.network.leases import Grants, Identity, Key, Lease, State, Want
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.attach import sandboxes
+from swarmnet.worker.attach.contract import ATTACH_TIMEOUT_S
 from swarmnet.worker.attach.mounts import Mounts, Namespace
 from swarmnet.worker.attach.records import Records
 from swarmnet.worker.attach.source import LeaseSource
 from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
-from swarmnet.worker.plugins.client import ATTACH_TIMEOUT_S
 
 log = structlog.get_logger()
 

@@ -18,8 +18,8 @@ from typing import NamedTuple
 from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
 from swarmnet.core.network.leases import Adapter, Egress, Mount
 from swarmnet.host.system.libc import MNT_DETACH, libc
+from swarmnet.worker.attach.contract import BadNamespace
 from swarmnet.worker.network.overlay import namespaces
-from swarmnet.worker.plugins.client import BadNamespace
 
 
 class Namespace(NamedTuple):

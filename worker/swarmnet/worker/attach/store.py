@@ -16,12 +16,12 @@ from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.leases import Egress, Grants, Identity, Key, Lease, State
 from swarmnet.worker.attach.attacher import Attacher, Request
+from swarmnet.worker.attach.contract import BadNamespace
 from swarmnet.worker.attach.mounts import Mounts, Namespace
 from swarmnet.worker.compat import legacy_attachments
 from swarmnet.worker.compat.store_records import new_record
 from swarmnet.worker.network.interface import local_endpoints
 from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints
-from swarmnet.worker.plugins.client import BadNamespace
 
 _OWNER: Final = "process"
 

@@ -21,10 +21,10 @@ from swarmnet.core.errors import (
     PermissionDenied,
     Unavailable,
 )
+from swarmnet.worker.attach.contract import ATTACH_TIMEOUT_S, BadNamespace
 
 SOCKET_NAME: Final = "plugin.sock"
 MAX_MESSAGE_BYTES: Final = 200_000
-ATTACH_TIMEOUT_S: Final = 60.0
 MAC_PREFIX: Final = "02:42:"
 _RUN_DIR: Final = "/run/swarmnet"
 _ANSWER_S: Final = 15.0
@@ -32,12 +32,6 @@ _ANSWER_S: Final = 15.0
 _RETRY_S: Final = 0.25
 _MAX_TIMEOUT_S: Final = 3600
 Document = dict[str, Any]
-
-
-class BadNamespace(InvalidArgument):
-    """The container's namespace or interface name cannot be used."""
-
-    reason = "BAD_NAMESPACE"
 
 
 class _NoWorker(Unavailable):

@@ -11,7 +11,8 @@ from enum import IntEnum
 from typing import Final
 
 from swarmnet.core import errors
-from swarmnet.worker.plugins.client import BadNamespace, Document, attach, call, detach, parse_timeout
+from swarmnet.worker.attach.contract import BadNamespace
+from swarmnet.worker.plugins.client import Document, attach, call, detach, parse_timeout
 
 VERSIONS: Final = ("1.0.0", "1.1.0")
 _VARIABLES: Final = {

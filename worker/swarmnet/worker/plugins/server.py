@@ -22,10 +22,11 @@ from swarmnet.core.network.datapath.ports import reserved_port_use
 from swarmnet.core.network.leases import Key
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.attach.attacher import Attacher, Request
+from swarmnet.worker.attach.contract import ATTACH_TIMEOUT_S
 from swarmnet.worker.attach.mounts import Namespace
 from swarmnet.worker.network.dns.resolver_alias import resolver_of
 from swarmnet.worker.plugins import interfaces
-from swarmnet.worker.plugins.client import ATTACH_TIMEOUT_S, MAX_MESSAGE_BYTES, SOCKET_NAME, Document
+from swarmnet.worker.plugins.client import MAX_MESSAGE_BYTES, SOCKET_NAME, Document
 
 log = structlog.get_logger()
 

@@ -11,9 +11,9 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.progress import RETRY_DELAYS_S, Screen
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
-from swarmnet.cli.output.progress import RETRY_DELAYS_S, Screen
 from swarmnet.core.compat.version import V0_5
 from swarmnet.core.errors import FailedPrecondition, NotAManager, OutcomeUnknown, SwarmnetError, Unavailable
 from swarmnet.core.network.encrypting import describe_awaited, describe_unfinished, needs_esp, progress_word

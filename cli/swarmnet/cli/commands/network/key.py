@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.progress import follow, newer_of
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import until
+from swarmnet.cli.output.key_warnings import describe_skipped
 from swarmnet.cli.output.printing import Listing, Row, echo, list_options
-from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.filters import Filter, Matcher
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.network.keys.skipped_nodes import skipped
-from swarmnet.core.text.lists import first_few
 
 KEYS: Final = Listing(
     {
@@ -79,16 +79,6 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 def _warn_of_skipped(views: Iterable[control_pb2.KeyView], hostnames: Mapping[str, str]) -> None:
     for line in describe_skipped(views, hostnames):
         echo(f"Warning: {line}", err=True)
-
-
-def describe_skipped(views: Iterable[control_pb2.KeyView], hostnames: Mapping[str, str]) -> Iterator[str]:
-    """Yield a line for each scope and cause, naming the nodes that its key was rotated without."""
-    for view in views:
-        by_reason: dict[str, list[str]] = {}
-        for id_, reason in skipped(view.scope.epochs).items():
-            by_reason.setdefault(reason, []).append(hostnames.get(id_, id_))
-        for reason, nodes in by_reason.items():
-            yield f"the key of {view.name} was rotated without {first_few(sorted(nodes))}: {reason}"
 
 
 def _hostnames(manager: Manager) -> dict[str, str]:

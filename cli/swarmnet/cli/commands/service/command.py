@@ -12,6 +12,7 @@ import click
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.confirmation import confirm_policy
+from swarmnet.cli.commands.progress import follow
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.commands.service.logs import logs
 from swarmnet.cli.commands.service.options import (
@@ -26,7 +27,6 @@ from swarmnet.cli.commands.service.show import find_service, inspect, ls, ps
 from swarmnet.cli.connection.conflicts import retry_on_conflict
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import act_on_each, collect_results, echo, echo_warnings, exit_on_errors
-from swarmnet.cli.output.progress import follow
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import env_file_option, parse_count, read_environment
 from swarmnet.cli.parsing.groups import CommandGroup

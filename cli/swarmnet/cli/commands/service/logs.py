@@ -12,10 +12,10 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.progress import RETRY_DELAYS_S
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import parse_time
 from swarmnet.cli.output.printing import F, echo
-from swarmnet.cli.output.progress import RETRY_DELAYS_S
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_count
 from swarmnet.cli.parsing.groups import DockerCommand

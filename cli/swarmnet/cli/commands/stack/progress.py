@@ -11,11 +11,11 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.progress import follow
 from swarmnet.cli.commands.service.command import STABLE_S
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
-from swarmnet.cli.output.progress import follow
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.orchestrator.modes import is_job
 

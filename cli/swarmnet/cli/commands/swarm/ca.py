@@ -11,12 +11,12 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.progress import follow, newer_of
 from swarmnet.cli.commands.swarm.credentials import warn_of_locked_out
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import duration_option
 from swarmnet.cli.output.printing import echo
-from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.cli.parsing.arguments import FILE, read_text
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import Conflict, InvalidArgument, SwarmnetError

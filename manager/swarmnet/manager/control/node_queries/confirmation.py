@@ -20,10 +20,10 @@ from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.aio.cancellation import cancel_and_wait
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.progress import AppliedProgress, KernelProgress
-from swarmnet.manager.loops.slices import in_slices
+from swarmnet.manager.slices import in_slices
+from swarmnet.manager.specs import lookup
 
 _POLICY_ANSWER_S: Final = NODE_QUERY_TIMEOUT_S + 1.5
 _LAST_ANSWER_S: Final = 1.0

@@ -16,10 +16,10 @@ from swarmnet.core.limits import MAX_MESSAGE_BYTES
 from swarmnet.core.network.encrypting import describe_unfinished
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.tunnel_totals import sums_in
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.paging import by_id, check_size, join_parts, select_node_page
-from swarmnet.manager.loops.slices import in_slices
+from swarmnet.manager.slices import in_slices
+from swarmnet.manager.specs import lookup
 
 _TUNNEL_BYTES: Final = 120
 """The approximate size of one tunnel in a node's response."""

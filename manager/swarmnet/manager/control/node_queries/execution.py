@@ -16,9 +16,9 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, 
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.tasks import is_running, is_wanted
 from swarmnet.core.store.events import PORT_FORWARD
-from swarmnet.manager.control import lookup
+from swarmnet.manager.compat.releases import require_feature
 from swarmnet.manager.control.context import HandlerGroup
-from swarmnet.manager.control.specs.releases import require_feature
+from swarmnet.manager.specs import lookup
 
 _SPEC_TIMEOUT_S: Final = 10.0
 _MAX_PROGRAM_NAME: Final = 64

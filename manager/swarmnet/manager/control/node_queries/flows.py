@@ -21,9 +21,9 @@ from swarmnet.core.network.enforcement.ruleset import FLOW_TIMEOUT_S
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.policy import Mode
 from swarmnet.core.orchestrator import service_egress
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
-from swarmnet.manager.loops.slices import in_slices
+from swarmnet.manager.slices import in_slices
+from swarmnet.manager.specs import lookup
 
 MAX_FLOWS: Final = 10_000
 """The number of flows in one response."""

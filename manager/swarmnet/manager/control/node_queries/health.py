@@ -13,11 +13,11 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.text.timestamps import duration, seconds
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.incomplete_tasks import incomplete_tasks
 from swarmnet.manager.control.paging import by_creation, check_size, join_parts, select_node_page
-from swarmnet.manager.loops.slices import in_slices
+from swarmnet.manager.slices import in_slices
+from swarmnet.manager.specs import lookup
 
 _MEMBER_BYTES: Final = 80
 """The approximate size of one gossip member in a node's response."""

@@ -11,11 +11,11 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import Image, ImagePortion, ImagePrune, ImagesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.orchestrator.image_names import complete_id, pinned, refers_to, untagged
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.uses import uses_on
 from swarmnet.manager.control.node_queries.volumes import target_node_ids
 from swarmnet.manager.control.paging import enforce_size_limit
+from swarmnet.manager.specs import lookup
 
 _MAX_CONCURRENT_SENDS = 8
 """The number of nodes to which a chunk is sent concurrently. Each send holds a copy in memory."""

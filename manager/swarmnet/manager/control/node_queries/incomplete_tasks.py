@@ -8,7 +8,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.task_reasons import NetworkHint
-from swarmnet.manager.loops.slices import in_slices
+from swarmnet.manager.slices import in_slices
 
 _MAX_LISTED: Final = 20
 

@@ -18,8 +18,8 @@ from swarmnet.core.errors import NotFound
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task
 from swarmnet.core.orchestrator.tasks import is_ended
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import Ask, HandlerGroup
+from swarmnet.manager.specs import lookup
 
 _PAUSE_S: Final = 0.25
 """The pause after a round with no new lines, when following."""

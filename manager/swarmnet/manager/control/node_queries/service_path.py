@@ -27,10 +27,10 @@ from swarmnet.core.network.datapath.ports import is_published_on
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.state import State
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.incomplete_tasks import incomplete_tasks
 from swarmnet.manager.control.paging import enforce_size_limit
+from swarmnet.manager.specs import lookup
 
 MAX_TASKS: Final = 20
 MAX_PORTS: Final = 5

@@ -15,9 +15,9 @@ from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_table import all_tasks
 from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.state import State
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.paging import enforce_size_limit
+from swarmnet.manager.specs import lookup
 
 
 class UsageHandlers(HandlerGroup):

@@ -11,7 +11,7 @@ from swarmnet.core.orchestrator.slots.updates import specs_held
 from swarmnet.core.orchestrator.slots.volumes.names import name_on
 from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.store.state import State
-from swarmnet.manager.control import lookup
+from swarmnet.manager.specs import lookup
 
 
 def uses_on(

@@ -18,11 +18,11 @@ from swarmnet.core.orchestrator.slots.volumes.search import Blocked, list_nodes
 from swarmnet.core.orchestrator.tasks import is_placed, is_wanted
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.control import lookup
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.uses import uses_on
 from swarmnet.manager.control.paging import enforce_size_limit
 from swarmnet.manager.control.slot_data import left_on
+from swarmnet.manager.specs import lookup
 
 
 class VolumeHandlers(HandlerGroup):

@@ -10,8 +10,8 @@ import grpc.aio
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.api.v1 import raft_pb2_grpc
 from swarmnet.core.errors import InvalidArgument, PermissionDenied, Unavailable
+from swarmnet.manager.identity import CallerRole, current_caller
 from swarmnet.manager.raft.member import Joined, Member, end_message, member_of, to_proto
-from swarmnet.manager.server.identity import CallerRole, current_caller
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 

@@ -13,7 +13,7 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, be
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.manager.control.specs.service_spec import validated_spec
+from swarmnet.manager.specs.service_spec import validated_spec
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.shim import bencode, shim
 from swarmnet.worker.orchestrator.shim.task_mounts import encode_mount

@@ -23,10 +23,9 @@ from swarmnet.core.network.datapath.balancing import Balancer, Change, ChangeCac
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.firewall.balancer import MARKER_PREFIX, PRIORITY_MARKER
-from swarmnet.worker.compat import legacy_ipvs
 from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.firewall.xtables import XtablesNat
-from swarmnet.worker.network.nat import dns_redirect, return_path
+from swarmnet.worker.network.nat import dns_redirect, legacy_ipvs, return_path
 from swarmnet.worker.network.nat.nftables_nat import NftablesNat, OldNftablesNat
 from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.conntrack import (

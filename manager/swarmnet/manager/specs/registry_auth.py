@@ -8,7 +8,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.registries import registry_of
 from swarmnet.core.store.calls import reused
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.control.context import new_id
+from swarmnet.manager.ids import new_id
 
 
 def store_credentials(

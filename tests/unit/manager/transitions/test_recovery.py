@@ -24,7 +24,13 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.ca.cluster_secrets import secrets_of
-from swarmnet.manager.cluster.recovery import (
+from swarmnet.manager.network.keymanager import request_rotation
+from swarmnet.manager.raft.entries import COMMAND, Entry, encode_payload
+from swarmnet.manager.raft.member import Member
+from swarmnet.manager.raft.storage import directory as storage
+from swarmnet.manager.raft.storage.disk import REAL_DISK
+from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions.recovery import (
     become_only_manager,
     force_new_cluster,
     other_managers,
@@ -33,12 +39,6 @@ from swarmnet.manager.cluster.recovery import (
     state_on_disk,
     unconfirmed_workers,
 )
-from swarmnet.manager.network.keymanager import request_rotation
-from swarmnet.manager.raft.entries import COMMAND, Entry, encode_payload
-from swarmnet.manager.raft.member import Member
-from swarmnet.manager.raft.storage import directory as storage
-from swarmnet.manager.raft.storage.disk import REAL_DISK
-from swarmnet.manager.settings import Settings
 
 ME = Member("me", "192.0.2.1:2377", "192.0.2.1:2374")
 OTHERS = [

@@ -12,8 +12,8 @@ from tests.unit.fake_addresses import FakeAddresses
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.host.system import own_address
 from swarmnet.manager import main
-from swarmnet.manager.cluster import address_change
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions import address_change
 
 
 async def test_address_is_lost_after_two_missed_polls(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,8 +18,8 @@ from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.orchestrator.rule_warnings import service_warnings
 from swarmnet.core.orchestrator.service_egress import access_of_service
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.control import lookup
-from swarmnet.manager.control.specs.ports import INGRESS
+from swarmnet.manager.specs import lookup
+from swarmnet.manager.specs.ports import INGRESS
 
 
 def warnings_of(transaction: Transaction, spec: types.ServiceSpec) -> list[str]:

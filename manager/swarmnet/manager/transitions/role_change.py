@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from swarmnet.core.errors import Internal
 from swarmnet.host.system.files import replace_file, sync_folder
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Joined, LogEnd, Member
-from swarmnet.manager.server.identity import CallerRole
 
 _FILE: Final = "role-change.json"
 

@@ -21,9 +21,9 @@ from swarmnet.core.network.networks import ENCRYPTED
 from swarmnet.core.network.port_sources import parse_sources
 from swarmnet.core.orchestrator.references import References, port_entry, services_using
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.control.context import new_id
-from swarmnet.manager.control.networks import put_network
-from swarmnet.manager.control.specs.service_spec import validated_spec
+from swarmnet.manager.ids import new_id
+from swarmnet.manager.network.creation import put_network
+from swarmnet.manager.specs.service_spec import validated_spec
 
 INGRESS: Final = "ingress"
 _MESH_COMMAND: Final = ("sleep", "infinity")

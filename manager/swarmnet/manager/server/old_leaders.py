@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from swarmnet.api.v1.control_pb2 import CreateServiceRequest, UpdateServiceRequest
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.store.state import State
-from swarmnet.manager.control.specs.releases import check_restrictions, require_feature
+from swarmnet.manager.compat.releases import check_restrictions, require_feature
 from swarmnet.manager.server.admission import RPCS
 from swarmnet.manager.server.forward import CONTROL
 

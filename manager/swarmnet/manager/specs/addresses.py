@@ -21,8 +21,8 @@ from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import services_using
 from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.control import lookup
-from swarmnet.manager.control.specs.releases import require_feature
+from swarmnet.manager.compat.releases import require_feature
+from swarmnet.manager.specs import lookup
 
 
 def resolve_addresses(

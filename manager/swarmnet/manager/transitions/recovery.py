@@ -38,7 +38,6 @@ from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import issuing
 from swarmnet.manager.ca.tokens import TOKEN_BYTES
-from swarmnet.manager.cluster.init_and_join import FIRST_LEAD_S, own_credentials
 from swarmnet.manager.cluster.stranded_workers import strand_workers
 from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
@@ -48,6 +47,7 @@ from swarmnet.manager.raft import entries
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage import directory
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions.init_and_join import FIRST_LEAD_S, own_credentials
 
 log = structlog.get_logger()
 _UNCONFIRMED: Final = (

@@ -17,9 +17,9 @@ from swarmnet.host.node.enrol import Enrolment
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.active import ActiveManager
 from swarmnet.manager.ca.files import ManagerFiles
-from swarmnet.manager.cluster.init_and_join import admission, start_as_member
 from swarmnet.manager.raft.storage import directory
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions.init_and_join import admission, start_as_member
 
 log = structlog.get_logger()
 _RETRY_S: Final = 0.5

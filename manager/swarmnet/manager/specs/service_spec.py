@@ -16,17 +16,18 @@ from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_REPLICAS, RESTART_DELAY_S, STOP_GRACE_PERIOD_S, UPDATE_MONITOR_S
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.constraints import parse_constraints, parse_platform, parse_preference
+from swarmnet.core.orchestrator.image_names import untagged
 from swarmnet.core.orchestrator.modes import MODES, REPLICATED, is_job
 from swarmnet.core.orchestrator.processes import unsupported_options
-from swarmnet.manager.control.specs.task_spec import (
+from swarmnet.manager.specs.task_spec import (
     check_duration,
     check_no_nul,
     check_privileges,
     check_task,
 )
-from swarmnet.manager.control.specs.templates import expand_for_sample_task
-from swarmnet.manager.orchestrator.scheduler_filters import has_image
+from swarmnet.manager.specs.templates import expand_for_sample_task
 
+DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 HOST_IMAGE: Final = "host"
 _IMAGE: Final = re.compile(r"(\[[\da-fA-F:]+\]|\w)[\w.:/@+-]*", re.ASCII)
 
@@ -218,3 +219,9 @@ def check_image(image: str, nodes: Iterable[types.Node]) -> None:
         hint=f"Load it with `docker save {shlex.quote(image)} | swarmnet image load --all`, or use workers "
         f"with an engine (--docker-host), which pull it. Available images: {', '.join(known)}.",
     )
+
+
+def has_image(capabilities: types.NodeCapabilities, image: str) -> bool:
+    """Report whether a node can run an image: it is `host`, it is in the store, or Docker can pull it."""
+    names = {image, untagged(image)}
+    return image == "host" or not names.isdisjoint(capabilities.images) or "docker" in capabilities.executors

@@ -12,8 +12,8 @@ from tests.unit.fake_swarm import BREAK, FakeSwarm, Host, make_host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.progress import Screen
 from swarmnet.cli.commands.service.convergence import Convergence
-from swarmnet.cli.output.progress import Screen
 from swarmnet.core.compat.wording import TASK_RESTART_DELAY
 from swarmnet.core.errors import Unavailable
 
@@ -25,7 +25,7 @@ UPDATED, REMOVED = control.WatchEvent.UPDATED, control.WatchEvent.REMOVED
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    monkeypatch.setattr("swarmnet.cli.output.progress.RETRY_DELAYS_S", (0.0, 0.0, 0.0))
+    monkeypatch.setattr("swarmnet.cli.commands.progress.RETRY_DELAYS_S", (0.0, 0.0, 0.0))
     monkeypatch.setattr("swarmnet.cli.commands.service.command.STABLE_S", 0)
     yield from make_host(tmp_path, capsys, monkeypatch)
 

@@ -14,9 +14,10 @@ from swarmnet.core.orchestrator.image_names import HOST, familiar
 from swarmnet.core.orchestrator.registries import DOCKER_HUB, repository_of, without_reference
 from swarmnet.core.orchestrator.slots import updates
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.manager.control.specs.image_digests import DIGEST, Lookup, is_loaded
-from swarmnet.manager.control.specs.sent_specs import record_sent_service, sent_form
-from swarmnet.manager.server.identity import Caller, CallerRole
+from swarmnet.manager.control.image_digests import Lookup, is_loaded
+from swarmnet.manager.identity import Caller, CallerRole
+from swarmnet.manager.specs.sent_specs import record_sent_service, sent_form
+from swarmnet.manager.specs.service_spec import DIGEST
 
 _REFERENCE: Final = re.compile(rf"(:\w[\w.-]{{0,127}})?(@{DIGEST.pattern})?", re.ASCII)
 _NO_REPOSITORY: Final = re.compile(rf"{HOST}|sha256|[0-9a-f]{{12,64}}")

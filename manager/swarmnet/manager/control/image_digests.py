@@ -26,7 +26,7 @@ from swarmnet.core.orchestrator.registries import registry_of
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.registry import jobs
 from swarmnet.manager.control.context import Ask
-from swarmnet.manager.control.specs.service_spec import check_image
+from swarmnet.manager.specs.service_spec import DIGEST, check_image
 
 _MAX_CONCURRENT: Final = 8
 """The limit on concurrent lookups, each of which is a process."""
@@ -36,7 +36,6 @@ _PLATFORMS_S: Final = 3.0
 """The time limit for the platforms of a given digest, whose registry the managers need not reach."""
 _WORKERS_S: Final = 1.0
 """The time limit for the workers' lists of images. The registry may have used most of the client's time."""
-DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 _PLATFORM: Final = re.compile(r"\w{1,32}/\w{1,32}", re.ASCII)
 
 

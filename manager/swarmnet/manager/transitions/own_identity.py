@@ -22,10 +22,10 @@ from swarmnet.host.node.identity import Identity
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import issuing
-from swarmnet.manager.cluster.init_and_join import own_credentials
-from swarmnet.manager.cluster.recovery import state_on_disk
 from swarmnet.manager.raft.storage import directory
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions.init_and_join import own_credentials
+from swarmnet.manager.transitions.recovery import state_on_disk
 
 log = structlog.get_logger()
 

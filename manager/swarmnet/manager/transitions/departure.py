@@ -18,9 +18,9 @@ from swarmnet.core.errors import (
 )
 from swarmnet.host.node.channel import await_response
 from swarmnet.manager.active import ActiveManager
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.server.admission import FORWARDED_NODE, FORWARDED_ROLE
-from swarmnet.manager.server.identity import CallerRole
 
 log = structlog.get_logger()
 LEAVE_S: Final = 10.0

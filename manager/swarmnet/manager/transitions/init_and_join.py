@@ -25,11 +25,11 @@ from swarmnet.manager.active import ActiveManager, Join
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import Issuing
-from swarmnet.manager.cluster.cluster_creation import FIRST_LOCK, ClusterOptions, create_cluster
-from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
+from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Joined, Member, end_of, member_of, message_of
-from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.settings import Settings
+from swarmnet.manager.transitions.cluster_creation import FIRST_LOCK, ClusterOptions, create_cluster
+from swarmnet.manager.transitions.role_change import RoleChange, RoleChangeFile
 
 FIRST_LEAD_S: Final = 10.0
 _JOIN_S: Final = 10.0

@@ -27,7 +27,7 @@ from swarmnet.core.orchestrator.privileges import (
 )
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.signals import signal_of
-from swarmnet.manager.control import lookup
+from swarmnet.manager.specs import lookup
 
 _MIN_MEMORY_BYTES: Final = 4 * 1024 * 1024
 _MAX_DNS_SERVERS: Final = 3

@@ -1,0 +1,11 @@
+"""Random IDs for new objects."""
+
+from __future__ import annotations
+
+import secrets
+
+from swarmnet.core.ids import make_id
+
+
+def new_id() -> str:
+    return make_id(secrets.token_bytes(16))
