@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -110,7 +111,7 @@ class Installers:
     def ours(self) -> None:
         folder = self._folder / "ledger" / str(time.monotonic_ns())
         ledger = Ledger(folder, folder)
-        kernel = Kernel(self._links, Ipsec(self._netlink, ledger), self._balancers)
+        kernel = Kernel(self._links, Ipsec(self._netlink, ledger, installing=nullcontext), self._balancers)
         failures = kernel.execute(plan(self._desired, Layout()), Layout(), {})
         assert not failures, failures
 

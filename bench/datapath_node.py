@@ -134,8 +134,15 @@ class Node:
             self.gossip,
             endpoints_file=folder / "endpoints.json",
             pair_key=managers.pair_key(self._id),
+            retired_file=folder / "retired-epochs.json",
+            switched_file=folder / "switched-networks.json",
+            pair_keys_dir=folder / "pair-keys",
+            notify=lambda _: None,
+            on_key_dropped=lambda: None,
         )
-        self.agent = Agent(network, TaskReconciler(FakeExecutor()), self._reported)
+        self.agent = Agent(
+            network, TaskReconciler(FakeExecutor(), on_secret_dropped=lambda: None), self._reported
+        )
         self._report_arrived = asyncio.Condition()
         self._notifiers: set[asyncio.Task[None]] = set()
         self.running: frozenset[str] = frozenset()

@@ -59,6 +59,7 @@ class Worker:
             self._assigned,
             random.Random(number),
             answer=self._answer,
+            sign=lambda _: b"",
         )
 
     def _connect(self, address: str) -> grpc.aio.Channel:

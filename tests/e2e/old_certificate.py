@@ -20,6 +20,7 @@ import grpc
 import grpc.aio
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
+from tests.permissive import trust_all
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2, local_pb2, raft_pb2
@@ -27,7 +28,7 @@ from swarmnet.core.limits import MANAGER_PORT, RAFT_PORT
 from swarmnet.core.status import TRAILER, decode
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity
-from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.server.admission import FORWARDED_NODE, FORWARDED_ROLE, RPCS
 from swarmnet.manager.server.peer_tls import PeerSecurity
@@ -51,7 +52,7 @@ _STANDARD: Final = {
 
 
 def load(state_dir: Path, kind: str) -> Identity:
-    files = ManagerFiles(state_dir) if kind == "manager" else IdentityFiles(state_dir)
+    files = ManagerFiles(state_dir) if kind == "manager" else IdentityFiles(state_dir, sealing=Plain())
     identity = files.load()
     assert identity is not None
     return identity
@@ -125,7 +126,7 @@ def _describe_response(path: str, answer: bytes) -> str:
 
 async def _raft(identity: Identity, host: str) -> str:
     """Send a Raft hello as a member would, and describe the response."""
-    context = PeerSecurity(lambda: identity).client()
+    context = PeerSecurity(lambda: identity, judge=trust_all).client()
     context.check_hostname = False
     node_id = identity.node_id
     member = raft_pb2.RaftMember(

@@ -21,7 +21,7 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.enrol import enrol
 from swarmnet.host.node.identity import Identity, make_request
-from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.host.node.renewal import Renewal
 from swarmnet.manager.ca.authority import Subject
 from swarmnet.manager.ca.cluster_secrets import secrets_of
@@ -59,7 +59,7 @@ async def joined_worker(manager: Manager, files: IdentityFiles) -> Renewal:
     token = parse_token((await eventually(manager.tokens)).worker)
     request = ca_pb2.IssueCertificateRequest(hostname="w1", role=types.ROLE_WORKER)
     files.save(identity := (await enrol(token, [manager.bootstrap], request)).identity)
-    renewal = Renewal(identity, files, lambda: [manager.address], random.Random(1))
+    renewal = Renewal(identity, files, lambda: [manager.address], random.Random(1), sign=lambda _: b"")
     await renewal.reconcile()
     return renewal
 
@@ -69,7 +69,7 @@ async def test_manager_serves_and_keeps_a_certificate_that_is_not_valid(manager:
     await manager.stop()
     aged = age(manager, files := ManagerFiles(manager.folder / "state"), timedelta(days))
     await manager.start()
-    await joined_worker(manager, IdentityFiles(manager.folder / "worker"))
+    await joined_worker(manager, IdentityFiles(manager.folder / "worker", sealing=Plain()))
     assert files.load() == aged
 
 
@@ -95,13 +95,15 @@ async def test_manager_without_a_leader_reissues_while_it_runs(manager: Manager,
 
 async def test_expired_worker_finds_its_manager_and_renews(manager: Manager, tmp_path: Path) -> None:
     """The manager's bootstrap port is not the default one."""
-    await joined_worker(manager, files := IdentityFiles(tmp_path / "worker"))
+    await joined_worker(manager, files := IdentityFiles(tmp_path / "worker", sealing=Plain()))
     await manager.stop()
     aged = age(manager, files, timedelta(days=400))
     assert aged.bootstrap_ports == (manager.bootstrap_port,)
     await manager.start()
     known: list[str] = []
-    renewal, copy = (Renewal(aged, files, lambda: known, random.Random(1)) for _ in range(2))
+    renewal, copy = (
+        Renewal(aged, files, lambda: known, random.Random(1), sign=lambda _: b"") for _ in range(2)
+    )
     known += await probe_managers(
         [manager.address], lambda address: node_channel(renewal.valid_identity(), address), renewal.explain
     )
@@ -120,8 +122,10 @@ async def test_node_shows_the_remedy_for_a_replaced_key(manager: Manager, tmp_pa
                 return view.node.message
         return ""
 
-    renewal = await joined_worker(manager, files := IdentityFiles(tmp_path / "worker"))
-    restored = Renewal(renewal.identity, files, lambda: [manager.address], random.Random(1))
+    renewal = await joined_worker(manager, files := IdentityFiles(tmp_path / "worker", sealing=Plain()))
+    restored = Renewal(
+        renewal.identity, files, lambda: [manager.address], random.Random(1), sign=lambda _: b""
+    )
     await renewal.replace_key()
     with pytest.raises(Unauthenticated):
         await restored.reconcile()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
+from tests.permissive import admit_all, ignore, trust_all
 from tests.ports import free_port
 from tests.timeouts import TIMEOUT_S
 from tests.unit.raft_cluster import Lines, Manager, certificate, cluster, name_of
@@ -30,7 +31,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.host.node.channel import node_channel
 from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Member, message_of
-from swarmnet.manager.raft.node import RaftNode, Tuning, Wire
+from swarmnet.manager.raft.node import RaftNode, RaftService, Tuning, Wire
 from swarmnet.manager.server.peer_tls import PeerSecurity
 
 
@@ -240,12 +241,14 @@ async def test_start_fails_with_wrong_key_encryption_key(tmp_path: Path) -> None
         await only.stop()
         with pytest.raises(FailedPrecondition, match="does not open"):
             await RaftNode.start(
-                wire=Wire(only.member, PeerSecurity(lambda: only.credentials), Counter()),
+                wire=Wire(only.member, PeerSecurity(lambda: only.credentials, judge=trust_all), Counter()),
                 directory=only.directory,
                 kek=SecretBytes(b"w" * 32),
                 machine=Lines(),
                 dial=lambda member: node_channel(only.credentials, member.address),
                 on_leadership=lambda _leads: None,
+                on_notice=ignore,
+                servicer=RaftService(admit_all),
             )
 
 

@@ -100,7 +100,7 @@ class Target:
 
     def insider(self, name: str = "n002") -> Sealer:
         """Return the sealer of a malicious worker, which has all keys and can impersonate any node."""
-        bad = Sealer(name, self.boots[name])
+        bad = Sealer(name, self.boots[name], pair_key=None)
         bad._counter = 1 << 40
         for scope in (GOSSIP_SCOPE, NETWORK):
             bad.set_epochs(scope_epochs(scope, 1))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -75,7 +76,7 @@ class SimDatapath(Datapath):
         writer.links = links
         writer._sockets.append(netlink)
         writer.offload = NoOffload(lambda _: None, wanted=False)
-        writer.ipsec = Ipsec(netlink, writer.ledger)
+        writer.ipsec = Ipsec(netlink, writer.ledger, installing=nullcontext)
         writer._kernel = Kernel(links, writer.ipsec, balancers)
         self._capability = Capability(esp=True)
         self._gateway = SimGateway()
@@ -88,7 +89,7 @@ class SimGossip:
     """A gossip stub that only tracks keys and sends nothing."""
 
     def __init__(self, node_id: str, boot: int) -> None:
-        self.sealer = Sealer(node_id, boot)
+        self.sealer = Sealer(node_id, boot, pair_key=None)
 
     def set_pair_keys(self, voucher: bytes, others: Mapping[str, bytes]) -> None:
         pass
@@ -212,8 +213,13 @@ class SimWorker:
             retired_file=self._folder / "retired-epochs.json",
             pair_key=self.pair_key,
             pair_keys_dir=self._key_folder,
+            switched_file=self._folder / "switched-networks.json",
+            notify=lambda _: None,
+            on_key_dropped=lambda: None,
         )
-        self.agent = Agent(network, TaskReconciler(self.tasks), self._on_report)
+        self.agent = Agent(
+            network, TaskReconciler(self.tasks, on_secret_dropped=lambda: None), self._on_report
+        )
 
     def reboot(self) -> None:
         self.kernel.wipe()

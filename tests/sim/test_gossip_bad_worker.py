@@ -48,7 +48,7 @@ class Attacker:
 
     def sealer(self, name: str) -> Sealer:
         if name not in self._sealers:
-            made = self._sealers[name] = Sealer(name, self.member(name).boot)
+            made = self._sealers[name] = Sealer(name, self.member(name).boot, pair_key=None)
             made._counter = 100_000  # above what that node has used itself
             for scope in (GOSSIP_SCOPE, NETWORK):
                 made.set_epochs(scope_epochs(scope, 1))

@@ -10,13 +10,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from tests.permissive import UnsavedEpochs
 from tests.sim.rotation_model import MODEL
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.rotation import FINAL_WAIT_S, Ack, ScopeTimers, Terms
-from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
 from swarmnet.worker.network.keys.scopes import parse_scopes
 
 pytestmark = pytest.mark.extended
@@ -41,7 +41,7 @@ class Replay:
         self.seen = Counter[str]()
         self._scope = rotation.first_epoch("net", _START, _TERMS.period_s)
         self._memory, self._acks, self._up = ScopeTimers(), dict[str, Ack](), {"0", "1"}
-        self._records = {name: RetiredEpochs() for name in self._up}
+        self._records = {name: UnsavedEpochs() for name in self._up}
         self._held = {name: self._assignment() for name in self._up}
         self._skipped_to = [0]
         self._absent = set[str]()

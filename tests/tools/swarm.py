@@ -56,5 +56,7 @@ async def serve(
     swarm = DirectClient(make_api(store, FakeManagers({HERE: True, "node-m2": False})))
     path = folder / "docker.sock"
     with unix_socket(str(path)) as listening:
-        async with serving(Gateway(cast("Client", swarm), Engine(engine)), listening):
+        async with serving(
+            Gateway(cast("Client", swarm), Engine(engine), read_only=False), listening, tls=None
+        ):
             yield Docker(path, program)

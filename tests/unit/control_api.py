@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 
 import grpc.aio
 from google.protobuf.duration_pb2 import Duration
+from tests.permissive import ignore
 from tests.unit.local_raft import LocalRaft, fill, network, node, service
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -151,7 +152,17 @@ def make_api(
         set_caller(Caller("", CallerRole.CLIENT))
     may_have = Inventories(swarm.state).may_have
     return Control(
-        ControlContext(HERE, "192.0.2.11:2378", swarm, managers, waiting, ask, open_exec, may_have=may_have)
+        ControlContext(
+            HERE,
+            "192.0.2.11:2378",
+            swarm,
+            managers,
+            waiting,
+            ask,
+            open_exec,
+            may_have=may_have,
+            refused=ignore,
+        )
     )
 
 

@@ -76,6 +76,6 @@ async def serving(
     store: Store, engine: str = "", *, read_only: bool = False, run_dir: str = ""
 ) -> AsyncIterator[Docker]:
     swarm = DirectClient(make_api(store, FakeManagers({HERE: True, "node-m2": False})))
-    gateway = Gateway(cast("Client", swarm), Engine(engine), run_dir, read_only)
+    gateway = Gateway(cast("Client", swarm), Engine(engine), run_dir, read_only=read_only)
     async with TestClient(TestServer(application(gateway, Clients(gateway.swarm)))) as http:
         yield Docker(http, swarm, store)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+from tests.permissive import ignore
 from tests.ports import free_port
 
 from swarmnet.api.v1 import control_pb2, dispatcher_pb2, local_pb2, local_pb2_grpc
@@ -164,7 +165,7 @@ class MadeUpSwarm:
     def servicer(self, service: str) -> object:
         if service == BOOTSTRAP:
             store = Store(new_state())
-            return BootstrapService(store, Issuer(store, list), lambda: ROOT.root_pem)
+            return BootstrapService(store, Issuer(store, list), lambda: ROOT.root_pem, refused=ignore)
         assert service in {CONTROL, DISPATCHER, AUTHORITY}
         return self.answers
 

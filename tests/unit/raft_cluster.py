@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import grpc.aio
+from tests.permissive import admit_all, ignore, never_revoke, trust_all
 from tests.ports import free_port
 from tests.timeouts import TIMEOUT_S
 from tests.waiting import retry, until
@@ -78,7 +79,7 @@ class Manager:
     raft_port: int = field(default_factory=free_port)
     tuning: Tuning = field(default_factory=Tuning)
     machine: Lines = field(default_factory=Lines)
-    service: RaftService = field(default_factory=RaftService)
+    service: RaftService = field(default_factory=lambda: RaftService(admit_all))
     server: grpc.aio.Server | None = None
     wire: Wire | None = None
     running: RaftNode | None = None
@@ -100,12 +101,13 @@ class Manager:
     async def serve(self) -> None:
         """Open the API and Raft ports without starting the Raft node."""
         self.server = grpc.aio.server(
-            interceptors=[Interceptor(nodes_admission(CLUSTER))], options=SERVER_OPTIONS
+            interceptors=[Interceptor(nodes_admission(CLUSTER), note=ignore, serving=never_revoke)],
+            options=SERVER_OPTIONS,
         )
         raft_pb2_grpc.add_RaftServicer_to_server(self.service, self.server)
         self.server.add_secure_port(self.member.address, nodes_server(lambda: self.credentials))
         await self.server.start()
-        self.wire = Wire(self.member, PeerSecurity(lambda: self.credentials), self.refused)
+        self.wire = Wire(self.member, PeerSecurity(lambda: self.credentials, judge=trust_all), self.refused)
         await self.wire.open(self.member.raft_address)
 
     async def start(self, *, bootstrap: bool = False, join: Joined | None = None) -> None:
@@ -124,6 +126,7 @@ class Manager:
             on_leadership=self.on_leadership,
             servicer=self.service,
             tuning=self.tuning,
+            on_notice=ignore,
         )
 
     async def stop(self) -> None:

@@ -8,6 +8,7 @@ import struct
 from dataclasses import dataclass
 
 from google.protobuf.message import Message
+from tests.permissive import trust_all
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import raft_pb2 as raft
@@ -24,7 +25,7 @@ class Peer:
     @classmethod
     async def connect(cls, mine: Identity, to: Member, context: ssl.SSLContext | None = None) -> Peer:
         """Connect to the Raft address of `to`, with the identity `mine`."""
-        context = context or PeerSecurity(lambda: mine).client()
+        context = context or PeerSecurity(lambda: mine, judge=trust_all).client()
         host, port = host_and_port(to.raft_address)
         reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=to.node_id)
         return cls(reader, writer)

@@ -90,6 +90,7 @@ class ActiveManager:
             lambda: [self._settings.local_address],  # our own listener forwards to the leader
             random.Random(),  # noqa: S311 - spreads load, keeps no secret
             key_derivation=types.KEY_DERIVATION_GOSSIP,  # else a 0.2.0 leader assumes release 0.1.0
+            sign=lambda _: b"",  # only workers have a boot key
         )
         self.node_id, self.cluster_id = credentials.node_id, credentials.cluster_id
         self.store = Store(new_state())
@@ -103,8 +104,8 @@ class ActiveManager:
             self.store,
             self._manager_addresses,
             self._lag.responsive_time,
-            self._refusals.note_attachment,
-            self._uplink,
+            refused=self._refusals.note_attachment,
+            uplink=self._uplink,
         )
         self._connection_limiter = ConnectionLimiter(settings.open_ports, max_connections_per_address())
         self._leadership = Leadership(self.store, self._make_leader)

@@ -224,10 +224,14 @@ class Bench:
             notify=self.notices.extend,
             on_key_dropped=lambda: self.dropped.append(1),
             serve_dns=self._serve_dns,
+            retired_file=memory.with_suffix(".retired-epochs.json"),
+            switched_file=memory.with_suffix(".switched-networks.json"),
+            pair_keys_dir=memory.with_suffix(".pair-keys"),
+            pair_key=None,
         )
         self.agent = Agent(
             self.network,
-            TaskReconciler(self.tasks),
+            TaskReconciler(self.tasks, on_secret_dropped=lambda: None),
             lambda statuses, keys: self.reports.put_nowait((dict(statuses), keys)),
         )
 

@@ -26,7 +26,7 @@ from swarmnet.core.orchestrator.node_features import FEATURES
 from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.identity import Identity
-from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.host.node.renewal import Renewal
 from swarmnet.host.system import own_address
 from swarmnet.worker import public_address, saved_assignment, saved_state
@@ -115,7 +115,11 @@ class Membership:
         """The reason that other nodes cannot reach this one; empty if they can."""
         self._saved = saved_assignment.SavedAssignment(config.run_dir, pair_key.public)
         self._renewal = Renewal(
-            identity, IdentityFiles(config.state_dir), managers.addresses_to_try, rng, sign=pair_key.sign
+            identity,
+            IdentityFiles(config.state_dir, sealing=Plain()),
+            managers.addresses_to_try,
+            rng,
+            sign=pair_key.sign,
         )
         self.session = Session(
             managers,

@@ -14,7 +14,7 @@ from contextlib import suppress
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.node import address_choice
 from swarmnet.host.node.identity import Identity
-from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.host.system.files import sync_folder
 from swarmnet.worker import public_address
 from swarmnet.worker.config import Config
@@ -30,7 +30,7 @@ class MembershipFiles:
 
     def __init__(self, config: Config, managers: KnownManagers) -> None:
         self._config, self._managers = config, managers
-        self._identity = IdentityFiles(config.state_dir)
+        self._identity = IdentityFiles(config.state_dir, sealing=Plain())
         self._marker = config.state_dir / "leaving"
         self.pair_key = PairKeyFile(config.run_dir, config.state_dir)
 

@@ -86,7 +86,7 @@ class Runtime:
         report: Callable[[Mapping[str, dispatcher.TaskStatus], dispatcher.KeyReport], None],
         notify: Callable[[Iterable[dispatcher.NodeNotice]], None],
         on_change: Callable[[], None] = lambda: None,
-        pair_key: PairKey | None = None,
+        pair_key: PairKey | None,
         external: ExternalContainers | None = None,
         look_up_images: bool = False,
     ) -> None:

@@ -27,7 +27,7 @@ from swarmnet.core import abilities
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.core.network.kvstore.exclusion import store_in_use, swarm_in_use
 from swarmnet.host.daemon.other_daemon import query_daemon
-from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.worker import saved_state
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.mounts import Mounts
@@ -94,6 +94,7 @@ class StoreModeMember:
             report=self._report,
             notify=_log_notices,
             external=self.attacher,
+            pair_key=None,
         )
         self._agent, self.executors, self.attachments = runtime.agent, runtime.executors, runtime.attachments
         self._keyring = Keyring(self.registry, config.cluster_store_keys, lambda: self._presence.lease)
@@ -239,7 +240,7 @@ class StoreModeWorker:
     async def start(self) -> None:
         """Start the worker. Raise FailedPrecondition, with docker's message, if the host is in a swarm."""
         self._locks = lock(self._config)
-        identity = await asyncio.to_thread(IdentityFiles(self._config.state_dir).load)
+        identity = await asyncio.to_thread(IdentityFiles(self._config.state_dir, sealing=Plain()).load)
         if identity is not None or await _is_in_swarm(self._config.manager_socket):
             raise swarm_in_use()
         store, datapath = open_store(self._address), self._make_datapath(self._config)

@@ -129,7 +129,7 @@ async def _serve(
     context = ReloadingContext(tls) if tls is not None else None
     async with AsyncExitStack() as stack:
         client = await stack.enter_async_context(session.client())
-        gateway = Gateway(client, Engine(engine), session.local_run_dir, read_only)
+        gateway = Gateway(client, Engine(engine), session.local_run_dir, read_only=read_only)
         for address in endpoints:
             listening = inherited.get(address.path) or stack.enter_context(listening_at(address))
             secured = None if address.path else context

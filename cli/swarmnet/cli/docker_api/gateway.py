@@ -26,7 +26,7 @@ class Gateway:
     engine: Engine
     run_dir: str = ""
     """The local run directory if the gateway uses this host's manager, or else empty."""
-    read_only: bool = False
+    read_only: bool = field(kw_only=True)
     network_names: dict[str, str] = field(default_factory=dict)
     """Cache of network names by ID. Names never change, and waiting clients poll five times a second."""
     roots: dict[str, float] = field(default_factory=dict)

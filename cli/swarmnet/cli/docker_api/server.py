@@ -41,7 +41,7 @@ def application(gateway: Gateway, clients: Clients) -> web.Application:
 
 @asynccontextmanager
 async def serving(
-    gateway: Gateway, listening: socket, tls: Callable[[], SSLContext] | None = None
+    gateway: Gateway, listening: socket, tls: Callable[[], SSLContext] | None
 ) -> AsyncIterator[None]:
     """Serve the API on a listening socket until the block ends."""
     clients = Clients(gateway.swarm)

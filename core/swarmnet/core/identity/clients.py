@@ -113,7 +113,7 @@ def add_client(transaction: Transaction, client: types.Client, now: float, *, li
     put_client(transaction, client)
 
 
-def legacy_client(id_: str, now: float, *, read_only: bool = False) -> types.Client:
+def legacy_client(id_: str, now: float, *, read_only: bool) -> types.Client:
     """Return a new entry for a client whose certificate release 0.1.0 issued without listing it."""
     return types.Client(
         id=id_, read_only=read_only, created_at=stamp(now), expires_at=stamp(now + CERTIFICATE_LIFETIME_S)

@@ -42,10 +42,10 @@ class Plain:
 class IdentityFiles:
     """The identity files in a state directory. All methods block on disk I/O."""
 
-    def __init__(self, state_dir: Path, sealing: Sealing | None = None) -> None:
+    def __init__(self, state_dir: Path, sealing: Sealing) -> None:
         self.folder = state_dir / "certificates"
         self.certificate = self.folder / "node.pem"
-        self._sealing = sealing or Plain()
+        self._sealing = sealing
 
     def load(self) -> Identity | None:
         """Return the stored identity, or None. Raise Internal if the files are unreadable or do not match."""

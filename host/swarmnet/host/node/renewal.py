@@ -67,7 +67,7 @@ class Renewal:
         rng: random.Random,
         *,
         key_derivation: types.KeyDerivation.ValueType = types.KEY_DERIVATION_EPOCH,
-        sign: Callable[[bytes], bytes] = lambda message: b"",
+        sign: Callable[[bytes], bytes],
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self.identity = identity

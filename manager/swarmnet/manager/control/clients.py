@@ -129,6 +129,6 @@ def _find(transaction: Transaction, ref: str, now: float) -> types.Client:
     if matches:
         return matches[0]
     if is_id(ref) and known_client(transaction, ref) is None:
-        add_client(transaction, client := legacy_client(ref, now), now, limited=False)
+        add_client(transaction, client := legacy_client(ref, now, read_only=False), now, limited=False)
         return client
     raise NotFound(f"no such client: {ref}", hint="Run `swarmnet swarm credentials ls` to list clients.")

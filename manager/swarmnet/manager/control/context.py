@@ -86,7 +86,7 @@ class ControlContext:
     waiting_for: Callable[[str], tuple[str, ...]]
     ask: Ask
     open_exec: OpenExec
-    refused: Callable[[SwarmnetError, types.Network], None] = lambda error, network: None
+    refused: Callable[[SwarmnetError, types.Network], None]
     """Records that a request to attach to a network was rejected."""
     absence: Callable[[str], Absence] = lambda node_id: Absence.UNKNOWN
     """Returns the reason why another manager is unreachable."""

@@ -94,7 +94,8 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         store: Store,
         managers: Callable[[], Sequence[dispatcher.ManagerAddress]],
         monotonic: Callable[[], float] = time.monotonic,
-        refused: Refused = lambda error, network: None,
+        *,
+        refused: Refused,
         uplink: Uplink | None = None,
     ) -> None:
         self.acks = Acknowledgements(store.state)

@@ -125,8 +125,8 @@ class RaftNode:
         bootstrap: bool = False,
         join: Joined | None = None,
         on_leadership: Callable[[bool], None],
-        on_notice: Notice = lambda *_: None,
-        servicer: RaftService | None = None,
+        on_notice: Notice,
+        servicer: RaftService,
         tuning: Tuning | None = None,
         disk: Disk = REAL_DISK,
     ) -> RaftNode:
@@ -151,7 +151,7 @@ class RaftNode:
             dial=dial,
             on_leadership=on_leadership,
             on_notice=on_notice,
-            servicer=servicer or RaftService(),
+            servicer=servicer,
             tuning=tuning or Tuning(),
         )
         node.servicer.participant = node

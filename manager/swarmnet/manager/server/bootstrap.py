@@ -86,7 +86,7 @@ class BootstrapService(ca_pb2_grpc.BootstrapServicer):
         store: Store,
         issuer: Issuer,
         root_pem: Callable[[], bytes],
-        refused: Refused = lambda node_id, error: None,
+        refused: Refused,
     ) -> None:
         self._refused = refused
         self._store = store
@@ -185,7 +185,7 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
     """
 
     def __init__(
-        self, store: Store, issuer: Issuer, node_id: str = "", members: Callable[[], Iterable[str]] = tuple
+        self, store: Store, issuer: Issuer, node_id: str, members: Callable[[], Iterable[str]] = tuple
     ) -> None:
         self._members = members
         self._store = store

@@ -71,7 +71,9 @@ class ClientIssuer:
             require_feature(self._store.state, Feature.IMAGE_UPDATERS)
         if is_new:
             return await self._create(caller, request, now)
-        client = known_client(self._store.state, caller.node_id) or legacy_client(caller.node_id, now)
+        client = known_client(self._store.state, caller.node_id) or legacy_client(
+            caller.node_id, now, read_only=caller.role is CallerRole.READER
+        )
         answer = self._answer(request.csr_pem, caller.node_id, caller.role, _lifetime_s(client, now))
 
         def decide(transaction: Transaction) -> None:

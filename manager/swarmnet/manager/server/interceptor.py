@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, aclosing, nullcontext, suppress
+from contextlib import AbstractContextManager, aclosing, suppress
 from typing import Any, Final, TypeAlias
 
 import grpc
@@ -51,8 +51,9 @@ class Interceptor(grpc.aio.ServerInterceptor):
         admit: Admit,
         refused: Counter[str] | None = None,
         should_renew: Callable[[Caller, PeerContext], bool] = lambda *_: False,
-        note: Note = lambda error, context: None,
-        serving: Serving = lambda path: nullcontext(),
+        *,
+        note: Note,
+        serving: Serving,
     ) -> None:
         self._admit = admit
         self.should_renew = should_renew

@@ -16,7 +16,7 @@ from swarmnet.host.node.identity import Identity
 from swarmnet.host.system import libc
 from swarmnet.manager.ca.authority import subject_of
 from swarmnet.manager.identity import CallerRole
-from swarmnet.manager.raft.transport.trust import Judge, Trust, trust_all
+from swarmnet.manager.raft.transport.trust import Judge, Trust
 
 _PROTOCOL: Final = "swarmnet-raft/1"
 
@@ -25,7 +25,7 @@ class PeerSecurity:
     """Provides Raft's TLS contexts. `current` returns this manager's identity; `judge` checks
     a peer's key."""
 
-    def __init__(self, current: Callable[[], Identity], judge: Judge = trust_all) -> None:
+    def __init__(self, current: Callable[[], Identity], judge: Judge) -> None:
         self._current = current
         self._judge = judge
         self._group = ""

@@ -31,7 +31,7 @@ from swarmnet.manager.server.client_certificates import renewal_due
 from swarmnet.manager.server.connection_limits import MAX_CONNECTIONS_PER_ADDRESS
 from swarmnet.manager.server.forward import Gateway, Swarm
 from swarmnet.manager.server.health import Health
-from swarmnet.manager.server.interceptor import Interceptor, Note
+from swarmnet.manager.server.interceptor import Interceptor, Note, Serving
 from swarmnet.manager.server.pipeline import PipelineHandler, Pipelines
 from swarmnet.manager.server.rate_limit import RateLimiter
 from swarmnet.manager.server.tls import SERVER_OPTIONS, bootstrap_server, nodes_server
@@ -82,7 +82,7 @@ async def make_nodes_server(
     refused: Counter[str],
     pipelines: Pipelines,
     note: Note,
-    mark_authenticated: Callable[[str], None] = lambda peer: None,
+    mark_authenticated: Callable[[str], None],
 ) -> grpc.aio.Server:
     """Create and bind the mTLS server. The caller adds Raft's servicer and starts it.
 
@@ -91,14 +91,22 @@ async def make_nodes_server(
     """
     admit = _with_membership_check(nodes_admission(cluster_id), gateway, mark_authenticated)
 
-    def serving(path: str) -> AbstractContextManager[None]:
-        return gateway().authorizer.serving(path)
-
-    interceptor = Interceptor(admit, refused, renewal_due(credentials), note, serving)
+    interceptor = Interceptor(
+        admit, refused, renewal_due(credentials), note=note, serving=_revocable(gateway)
+    )
     reflected, bound = (CONTROL, DISPATCHER, AUTHORITY, RAFT), (_connection_limit(_NODES_SHARE),)
     server = await _server(interceptor, gateway, pipelines, AT_NODES, reflected, bound=bound)
     _bind(address, lambda: server.add_secure_port(address, nodes_server(credentials)))
     return server
+
+
+def _revocable(gateway: Callable[[], Swarm]) -> Serving:
+    """Return the wrapper that ends a stream once its caller loses access."""
+
+    def serving(path: str) -> AbstractContextManager[None]:
+        return gateway().authorizer.serving(path)
+
+    return serving
 
 
 def _with_membership_check(
@@ -131,7 +139,7 @@ async def make_bootstrap_server(
     handlers = (Gateway(gateway, frozenset({BOOTSTRAP}), frozenset({ROOT_CERTIFICATE})),)
     server = grpc.aio.server(
         handlers=handlers,
-        interceptors=(Interceptor(admit, refused, note=note),),
+        interceptors=(Interceptor(admit, refused, note=note, serving=_revocable(gateway)),),
         options=_options(*_BOOTSTRAP_OPTIONS, _connection_limit(_BOOTSTRAP_SHARE)),
         maximum_concurrent_rpcs=_BOOTSTRAP_CALLS,
     )
@@ -147,9 +155,9 @@ async def make_socket_server(
     def serving(rpc: str) -> AbstractContextManager[None]:
         return gateway().authorizer.serving(rpc) if service_of(rpc) == CONTROL else nullcontext()
 
-    server = await _server(
-        Interceptor(admit_local, serving=serving), gateway, pipelines, AT_SOCKET, (CONTROL, AUTHORITY, LOCAL)
-    )
+    # Only root reaches the socket, also outside a swarm, so its refusals are no security events.
+    interceptor = Interceptor(admit_local, note=lambda error, context: None, serving=serving)
+    server = await _server(interceptor, gateway, pipelines, AT_SOCKET, (CONTROL, AUTHORITY, LOCAL))
     before = os.umask(0o177)
     try:
         _bind(str(path), lambda: server.add_insecure_port(f"unix:{path}"))

@@ -105,7 +105,9 @@ async def gateway(folder: Path, engine: str) -> AsyncIterator[str]:
     swarm = DirectClient(make_api(make_swarm(), FakeManagers({HERE: True, "node-m2": False})))
     path = str(folder / "d.sock")
     with unix_socket(path) as listening:
-        async with serving(Gateway(cast("Client", swarm), Engine(engine)), listening):
+        async with serving(
+            Gateway(cast("Client", swarm), Engine(engine), read_only=False), listening, tls=None
+        ):
             yield path
 
 

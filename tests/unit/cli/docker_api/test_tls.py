@@ -76,7 +76,7 @@ async def test_tcp_requires_a_client_certificate(tmp_path: Path) -> None:
     fixture = Swarm()
     root = fixture.root
     server = issued(root, CallerRole.MANAGER, tmp_path)
-    gateway = Gateway(cast("Client", DirectClient(fixture.api)), Engine(""))
+    gateway = Gateway(cast("Client", DirectClient(fixture.api)), Engine(""), read_only=False)
     port = free_port()
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with serving(gateway, listening, server.context):
@@ -107,7 +107,9 @@ async def test_removed_client_is_refused(tmp_path: Path) -> None:
     port = free_port()
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         await swarm.RemoveClient(control.GetRequest(ref="n" * 25))
-        async with serving(Gateway(cast("Client", swarm), Engine("")), listening, server.context):
+        async with serving(
+            Gateway(cast("Client", swarm), Engine(""), read_only=False), listening, server.context
+        ):
             for request in (PING, b"GET /containers/json HTTP/1.1\r\nHost: x\r\n\r\n"):
                 answer = await ping(port, server.root, own, request)
                 assert answer.startswith(b"HTTP/1.1 401 ")
@@ -120,7 +122,7 @@ async def test_a_replaced_root_is_refused_and_the_new_one_needs_no_restart(tmp_p
         issued(fixture.root, role, tmp_path) for role in (CallerRole.MANAGER, CallerRole.CLIENT)
     )
     (tmp_path / "new").mkdir()
-    gateway = Gateway(cast("Client", DirectClient(fixture.api)), Engine(""))
+    gateway = Gateway(cast("Client", DirectClient(fixture.api)), Engine(""), read_only=False)
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with serving(gateway, listening, ReloadingContext(server)), asyncio.timeout(TIMEOUT_S):
             reader, writer = await ask(
@@ -184,7 +186,7 @@ async def test_response_is_delivered_after_a_tls_half_close(tmp_path: Path) -> N
         writer.close()
 
     swarm = DirectClient(fixture.api)
-    gateway = Gateway(cast("Client", swarm), Engine(str(tmp_path / "e.sock")))
+    gateway = Gateway(cast("Client", swarm), Engine(str(tmp_path / "e.sock")), read_only=False)
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with (
             await asyncio.start_unix_server(engine, gateway.engine.path),
@@ -220,7 +222,7 @@ async def test_removing_a_client_ends_its_streams_with_a_reason(what: str, tmp_p
         ended.set()
         writer.close()
 
-    gateway = Gateway(cast("Client", swarm), Engine(str(tmp_path / "e.sock")))
+    gateway = Gateway(cast("Client", swarm), Engine(str(tmp_path / "e.sock")), read_only=False)
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with (
             await asyncio.start_unix_server(engine, gateway.engine.path),

@@ -129,14 +129,14 @@ def test_packet_from_a_real_kernel_decrypts_with_a_derived_key(v: dict[str, Any]
 @each("gossip datagram")
 def test_gossip_datagrams(v: dict[str, Any]) -> None:
     held = epochs(v["scope"], [Epoch(epoch_of(v), Role.CURRENT)])
-    sender = Sealer(v["sender"], int(v["boot"], 16))
+    sender = Sealer(v["sender"], int(v["boot"], 16), pair_key=None)
     sender.set_epochs(held)
     sender._counter = v["counter"] - 1
     assert scope_tag(v["scope"]).hex() == v["scope_tag"]
     boot = int(v["receiver_boot"], 16)
     sealed = sender.seal(v["scope"], bytes.fromhex(v["body"]), seal.receiver(v["receiver"], boot))
     assert sealed.hex() == v["message"]
-    receiver = Sealer(v["receiver"], boot)
+    receiver = Sealer(v["receiver"], boot, pair_key=None)
     receiver.set_epochs(held)
     receiver.add_member(v["sender"], int(v["boot"], 16))
     opened = receiver.open(bytes.fromhex(v["message"]))

@@ -19,7 +19,7 @@ from swarmnet.core.errors import Internal, Unauthenticated, Unavailable
 from swarmnet.core.identity.certificates import digests_of
 from swarmnet.host.node import renewal as renewal_module
 from swarmnet.host.node.identity import Identity
-from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.host.node.renewal import Renewal
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.files import ManagerFiles
@@ -50,7 +50,7 @@ def clock() -> Clock:
 
 @pytest.fixture(params=["worker", "manager"])
 def files(request: pytest.FixtureRequest, tmp_path: Path) -> IdentityFiles | ManagerFiles:
-    return IdentityFiles(tmp_path) if request.param == "worker" else ManagerFiles(tmp_path)
+    return IdentityFiles(tmp_path, sealing=Plain()) if request.param == "worker" else ManagerFiles(tmp_path)
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def renewal(manager: StandIn, files: IdentityFiles | ManagerFiles, clock: Clock)
     manager.role = types.ROLE_WORKER if is_worker else types.ROLE_MANAGER
     mine = manager.node(CallerRole.WORKER if is_worker else CallerRole.MANAGER)
     files.save(mine)
-    return Renewal(mine, files, lambda: [manager.address], random.Random(1), now=clock)
+    return Renewal(mine, files, lambda: [manager.address], random.Random(1), now=clock, sign=lambda _: b"")
 
 
 @asynccontextmanager
@@ -239,7 +239,7 @@ async def test_renewal_recovers_from_a_crash_between_saving_roots_and_certificat
     (tmp_path / "certificates" / "root.pem").write_bytes(manager.roots_pem)
     identity = files.load()
     assert identity is not None
-    again = Renewal(identity, files, lambda: [manager.address], random.Random(1))
+    again = Renewal(identity, files, lambda: [manager.address], random.Random(1), sign=lambda _: b"")
     await again.reconcile()
     assert again.identity.is_current()
 

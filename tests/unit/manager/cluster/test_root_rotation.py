@@ -10,6 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from tests.permissive import ignore
 from tests.unit import local_raft as local
 from tests.unit.control_api import FakeManagers, make_api, make_swarm
 
@@ -339,7 +340,7 @@ async def test_update_without_a_setting_is_refused() -> None:
 
 def reporter(made: Store, node_id: str, role: CallerRole = CallerRole.WORKER) -> CertificateService:
     set_caller(Caller(node_id, role))
-    return CertificateService(made, Issuer(made, list))
+    return CertificateService(made, Issuer(made, list), node_id="")
 
 
 def report_of(made: Store, node_id: str) -> ca_pb2.ReportCertificateRequest:
@@ -409,7 +410,7 @@ async def test_demoted_managers_report_does_not_count_for_its_worker() -> None:
 async def test_joining_node_counts_as_rotated() -> None:
     made = swarm("w1")
     begin(made, B)
-    service = BootstrapService(made, Issuer(made, list), lambda: A.root_pem)
+    service = BootstrapService(made, Issuer(made, list), lambda: A.root_pem, refused=ignore)
     token = token_of(WORKER, cluster(made.state), held(made.state))
     request = ca_pb2.IssueCertificateRequest(
         token=token.text(), csr_pem=signing_request(new_key()).decode(), hostname="w2"

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from tests.permissive import ignore
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 
@@ -65,7 +66,7 @@ def swarm() -> Store:
 
 async def test_concurrent_joins_get_distinct_indexes() -> None:
     made = swarm()
-    service = BootstrapService(made, Issuer(made, list), lambda: b"")
+    service = BootstrapService(made, Issuer(made, list), lambda: b"", refused=ignore)
     secrets = made.state.get(store.ClusterSecrets, "cluster")
     cluster = made.state.cluster()
     assert secrets is not None
@@ -90,7 +91,7 @@ async def joined(made: Store, hostname: str, **fields: Any) -> types.Node:
         hostname=hostname,
         **fields,
     )
-    service = BootstrapService(made, Issuer(made, list), lambda: b"")
+    service = BootstrapService(made, Issuer(made, list), lambda: b"", refused=ignore)
     answer = await service.IssueCertificate(request, NO_CONTEXT)
     node = made.state.get(types.Node, answer.node_id)
     assert node is not None

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 from structlog.testing import capture_logs
+from tests.permissive import ignore
 from tests.timeouts import NEVER_S, TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
@@ -223,7 +224,7 @@ class Swarm:
     def __init__(self) -> None:
         self.store, self.raft = make_store()
         self.now = local.NOW
-        self.service = DispatcherService(self.store, lambda: ())
+        self.service = DispatcherService(self.store, lambda: (), refused=ignore)
         roles = RoleManager(self.store, NoManagers(), "node-m1")
         self.leader = Leader(
             self.store, self.service, roles, VersionMonitor(lambda _: None), lambda: self.now

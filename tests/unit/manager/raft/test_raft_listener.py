@@ -7,6 +7,7 @@ from collections import Counter
 from itertools import islice
 
 from tests.idle_connections import idle
+from tests.permissive import trust_all
 from tests.ports import free_port
 from tests.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import AS_MANAGER, MANAGER
@@ -31,7 +32,7 @@ class Opened(asyncio.Event):
 
 async def test_one_silent_host_does_not_keep_a_manager_out() -> None:
     port, passed, refused = free_port(), Opened(), Counter[str]()
-    security = PeerSecurity(lambda: AS_MANAGER)
+    security = PeerSecurity(lambda: AS_MANAGER, judge=trust_all)
     listener = Listener(f"127.0.0.1:{port}", passed, security.server, refused)
     try:
         async with idle(f"127.0.0.1:{port}", 64) as closed, asyncio.timeout(TIMEOUT_S):

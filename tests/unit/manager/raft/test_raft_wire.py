@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
+from tests.permissive import trust_all
 from tests.ports import free_port, silent_address
 from tests.timeouts import TIMEOUT_S
 from tests.unit.raft_cluster import CLUSTER, certificate, name_of
@@ -31,7 +32,7 @@ from swarmnet.manager.raft.storage.snapshot import MAX_SNAPSHOT_BYTES
 from swarmnet.manager.raft.transport.codec import PROBE, encode
 from swarmnet.manager.raft.transport.connection import Connection
 from swarmnet.manager.raft.transport.link import Absence
-from swarmnet.manager.raft.transport.trust import Judge, Trust, trust_all
+from swarmnet.manager.raft.transport.trust import Judge, Trust
 from swarmnet.manager.raft.transport.wire import Wire
 from swarmnet.manager.server.locked_listener import LockedListener
 from swarmnet.manager.server.peer_tls import PeerSecurity
@@ -238,7 +239,9 @@ async def test_removed_member_is_refused() -> None:
 
 
 async def test_peer_is_asked_to_wait_before_the_node_has_started() -> None:
-    wire = Wire(member(HERE, free_port()), PeerSecurity(lambda: CERTIFICATES[HERE]), Counter())
+    wire = Wire(
+        member(HERE, free_port()), PeerSecurity(lambda: CERTIFICATES[HERE], judge=trust_all), Counter()
+    )
     await wire.open(wire.me.raft_address)
     peer = await Peer.connect(CERTIFICATES[PEER], wire.me)
     peer.greet(member(PEER))
@@ -248,7 +251,7 @@ async def test_peer_is_asked_to_wait_before_the_node_has_started() -> None:
 
 
 def tls12() -> ssl.SSLContext:
-    context = PeerSecurity(lambda: CERTIFICATES[PEER]).client()
+    context = PeerSecurity(lambda: CERTIFICATES[PEER], judge=trust_all).client()
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     return context
@@ -324,14 +327,14 @@ async def test_joiner_is_verified_by_address_and_node_id() -> None:
 
 async def test_a_port_in_use_is_an_error_that_names_it() -> None:
     async with wire_of(HERE) as (here, _):
-        second = Wire(here.me, PeerSecurity(lambda: CERTIFICATES[HERE]), Counter())
+        second = Wire(here.me, PeerSecurity(lambda: CERTIFICATES[HERE], judge=trust_all), Counter())
         with pytest.raises(FailedPrecondition, match=here.me.raft_address):
             await second.open(here.me.raft_address)
 
 
 async def test_a_renewed_certificate_is_used_from_the_next_connection_on() -> None:
     given = [certificate(ROOT, HERE), certificate(ROOT, HERE)]
-    wire = Wire(member(HERE, free_port()), PeerSecurity(lambda: given[0]), Counter())
+    wire = Wire(member(HERE, free_port()), PeerSecurity(lambda: given[0], judge=trust_all), Counter())
     await wire.open(wire.me.raft_address)
     seen = []
     for _ in range(2):
@@ -380,7 +383,9 @@ class _NullHandler:
 
 async def test_closing_transport_opens_no_new_links() -> None:
     async with wire_of(PEER) as (peer, _):
-        wire = Wire(member(HERE, free_port()), PeerSecurity(lambda: CERTIFICATES[HERE]), Counter())
+        wire = Wire(
+            member(HERE, free_port()), PeerSecurity(lambda: CERTIFICATES[HERE], judge=trust_all), Counter()
+        )
         await wire.open(wire.me.raft_address)
 
         async def close() -> int:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+from tests.permissive import trust_all
 from tests.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import AS_MANAGER, AS_WORKER, MANAGER, ROOT, MadeUpSwarm, open_listeners
 
@@ -56,7 +57,7 @@ async def test_both_grpc_ports_negotiate_the_hybrid_group(tmp_path: Path) -> Non
 
 
 async def test_raft_reports_the_group_that_it_negotiates_which_is_hybrid_from_openssl_3_5_on() -> None:
-    security = PeerSecurity(lambda: AS_MANAGER)
+    security = PeerSecurity(lambda: AS_MANAGER, judge=trust_all)
     async with (
         await asyncio.start_server(lambda _, w: w.close(), "127.0.0.1", 0, ssl=security.server()) as server,
         tapped(server.sockets[0].getsockname()[1]) as (port, sent),

@@ -198,7 +198,9 @@ async def test_a_new_swarm_accepts_only_the_clients_that_it_made(swarm: Keys) ->
 
 async def test_an_upgraded_swarm_lists_older_clients_until_their_end_or_a_root_rotation(swarm: Keys) -> None:
     client = CallerRole.CLIENT
-    local.commit(swarm.store.state, lambda t: put_client(t, legacy_client("b" * 25, swarm.now)))
+    local.commit(
+        swarm.store.state, lambda t: put_client(t, legacy_client("b" * 25, swarm.now, read_only=False))
+    )
     of_0_1, of_0_2, unused = (swarm.signed(each * 25, client) for each in "abc")
     swarm.upgrade()
     of_a_copy, too_long = (

@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+from tests.permissive import trust_all
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.host.node.channel import bootstrap_channel, node_channel
@@ -86,9 +87,11 @@ async def raft_works(server: Identity, client: Identity) -> bool:
         writer.write(b"hello")
         writer.close()
 
-    listening = await asyncio.start_server(answer, "127.0.0.1", 0, ssl=PeerSecurity(lambda: server).server())
+    listening = await asyncio.start_server(
+        answer, "127.0.0.1", 0, ssl=PeerSecurity(lambda: server, judge=trust_all).server()
+    )
     port = listening.sockets[0].getsockname()[1]
-    context = PeerSecurity(lambda: client).client()
+    context = PeerSecurity(lambda: client, judge=trust_all).client()
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, server_hostname=SERVER)
         received = await reader.read()

@@ -79,7 +79,7 @@ class TaskAssignment:
 class TaskReconciler:
     """Keeps a node's tasks as assigned. Calls `on_secret_dropped` when a secret or config is unassigned."""
 
-    def __init__(self, runner: TaskRunner, on_secret_dropped: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, runner: TaskRunner, on_secret_dropped: Callable[[], None]) -> None:
         self._runner = runner
         self._on_secret_dropped = on_secret_dropped
         self._blob_ids: frozenset[str] = frozenset()

@@ -78,7 +78,7 @@ class Session:
         *,
         answer: Answering,
         explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]] = keep_error,
-        sign: Callable[[bytes], bytes] = lambda message: b"",
+        sign: Callable[[bytes], bytes],
     ) -> None:
         self._managers = managers
         self._explain = explain

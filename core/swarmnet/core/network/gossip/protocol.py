@@ -73,7 +73,7 @@ class Gossip:
         timing: Timing | None = None,
         derive: Derive = gossip_cipher,
         verifier: Verifier | None = None,
-        pair_key: PairKey | None = None,
+        pair_key: PairKey | None,
     ) -> None:
         self.node_id = node_id
         self._timing = timing or Timing()

@@ -126,7 +126,7 @@ class Sealer:
         boot: int,
         derive: Derive = gossip_cipher,
         *,
-        pair_key: PairKey | None = None,
+        pair_key: PairKey | None,
         vouched: Callable[[str, bytes], bool] = _reject_voucher,
     ) -> None:
         self._node_id = node_id

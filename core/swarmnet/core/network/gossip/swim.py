@@ -113,7 +113,7 @@ class SwimCallbacks:
     on_event: Callable[[Event], None]
     on_member: Callable[[Rumor], None]
     ping: Callable[[str, int], Ping]
-    sign: Callable[[Rumor], Rumor] = lambda rumor: rumor
+    sign: Callable[[Rumor], Rumor]
 
 
 @dataclass(slots=True)

@@ -30,17 +30,13 @@ class RaftParticipant(Protocol):
     async def remove_member(self, node_id: str) -> None: ...
 
 
-async def _allow_all(node_id: str, version: int) -> None:
-    del node_id, version
-
-
 class RaftService(raft_pb2_grpc.RaftServicer):
     """Serves Join, Leave and Locate from `node`, and returns UNAVAILABLE until that is set.
 
     The leader calls `may_join` with a node's ID and version before adding it; it raises to reject the node.
     """
 
-    def __init__(self, may_join: Callable[[str, int], Awaitable[None]] = _allow_all) -> None:
+    def __init__(self, may_join: Callable[[str, int], Awaitable[None]]) -> None:
         self.participant: RaftParticipant | None = None
         self._may_join = may_join
 

@@ -21,11 +21,6 @@ Judge: TypeAlias = Callable[[bytes, bool], Trust]
 """Takes the peer's certificate (DER), and whether the connection was accepted provisionally before."""
 
 
-def trust_all(certificate: bytes, established: bool) -> Trust:
-    del certificate, established
-    return Trust.LISTED
-
-
 def check_trust(connection: Connection, judge: Judge) -> bool:
     """Report whether `judge` accepts a Raft peer's certificate key, and abort the connection if not."""
     if connection.listed:

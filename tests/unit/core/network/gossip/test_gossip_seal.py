@@ -21,7 +21,7 @@ CHALLENGE = bytes(16)
 
 def sealer(node_id: str, boot: int = 1, keys: Epochs | None = None) -> Sealer:
     """Return a sealer that knows the members a, b and c with boot id 1."""
-    made = Sealer(node_id, boot)
+    made = Sealer(node_id, boot, pair_key=None)
     made.set_epochs(keys or scope_epochs(SCOPE, 1))
     for other in "abc":
         made.add_member(other, 1)
@@ -144,7 +144,7 @@ def test_rotation_derives_each_cipher_once() -> None:
         derived.append((secret.epoch, sender))
         return gossip_cipher(secret, sender)
 
-    node, peer = Sealer("b", 1, derive), sealer("a")
+    node, peer = Sealer("b", 1, derive, pair_key=None), sealer("a")
     node.add_member("a", 1)
     for live, current in (((1,), 1), ((1, 2), 1), ((1, 2), 2), ((2,), 2)):
         for each in (node, peer):
@@ -195,7 +195,7 @@ def test_without_a_current_epoch_nothing_is_sealed() -> None:
 
 def test_request_is_bound_to_listener_and_challenge() -> None:
     request = sealer("a").seal_request(SCOPE, b"ask", "b", CHALLENGE)
-    opened = Sealer("b", 7)
+    opened = Sealer("b", 7, pair_key=None)
     opened.set_epochs(scope_epochs(SCOPE, 1))
     assert opened.open_request(request, CHALLENGE).body == b"ask"  # even from an unknown member
     for node, challenge in (("b", b"other challenge."), ("c", CHALLENGE)):

@@ -36,6 +36,7 @@ class Harness:
             on_event=self.events.append,
             on_member=lambda rumor: self.updated.append((rumor.node_id, rumor.boot)),
             ping=lambda target, sequence: Ping(sequence),
+            sign=lambda rumor: rumor,
         )
         rumors = Broadcast(Timing(), Pace(Timing(), Random(1)))
         self.swim = Swim(ME, Timing(), Random(1), rumors, callbacks)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from concurrent.futures import Executor
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -24,7 +25,7 @@ def test_repeated_rollback_notice_rereads_the_kernel_only_once(
 ) -> None:
     writer = Writer(tmp_path / "run", tmp_path / "state", Executor(), offload=False)
     writer.ledger = Ledger(tmp_path, tmp_path)
-    writer.ipsec = Ipsec(None, writer.ledger)
+    writer.ipsec = Ipsec(None, writer.ledger, installing=nullcontext)
     writer._actual = Layout()
     assert writer.handle_rollback(LATER)
     assert writer._actual is None
@@ -37,7 +38,7 @@ def test_rollback_stays_unhandled_if_an_sa_cannot_be_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ledger, netlink = Ledger(tmp_path, tmp_path), Mock(Netlink)
-    ipsec, sas = Ipsec(netlink, ledger), layout(desired(network()), 1500).sas.values()
+    ipsec, sas = Ipsec(netlink, ledger, installing=nullcontext), layout(desired(network()), 1500).sas.values()
     monkeypatch.setattr(ipsec, "sas", lambda: [(sa, None) for sa in sas])
     netlink.batch.return_value = [None, NetlinkError(errno.EPERM, "not permitted")]
     with pytest.raises(NetlinkError):

@@ -54,7 +54,7 @@ class Trio:
         self.addresses = {name: free_address() for name in "abc"}
         self.changes = {name: Changes() for name in "abc"}
         self.nodes = {
-            name: Gossip(name, address, address, self.changes[name], b"1.2." + name.encode())
+            name: Gossip(name, address, address, self.changes[name], b"1.2." + name.encode(), pair_key=None)
             for name, address in self.addresses.items()
         }
 
@@ -110,7 +110,7 @@ async def test_health_reports_each_members_version(trio: Trio, tmp_path: Path) -
 
 
 async def test_installed_reports_the_held_epochs() -> None:
-    node = Gossip("a", "127.0.0.1:0", "127.0.0.1:7946", lambda _: None)
+    node = Gossip("a", "127.0.0.1:0", "127.0.0.1:7946", lambda _: None, pair_key=None)
     node.set_epochs(scope_epochs(NETWORK, 4, 5, current=4))
     assert node.installed(NETWORK) == ((4, 5), 4)
     node.forget(NETWORK)
@@ -200,7 +200,7 @@ async def test_accept_backs_off_without_file_descriptors(trio: Trio, monkeypatch
 
 
 async def test_address_in_use_error_names_the_address_and_flag(trio: Trio) -> None:
-    other = Gossip("d", trio.addresses["a"], trio.addresses["a"], lambda _: None)
+    other = Gossip("d", trio.addresses["a"], trio.addresses["a"], lambda _: None, pair_key=None)
     with pytest.raises(FailedPrecondition, match=trio.addresses["a"]) as refused:
         await other.start()
     assert "--gossip-addr" in refused.value.hint

@@ -35,8 +35,10 @@ def keys(text: str) -> dict[str, Epochs]:
         ("7c", "5c 23n", "23n"),  # 7 and 23 would have the same SPI
     ],
 )
-async def test_held_epochs_replace_retired_ones(held: str, offered: str, installed: str) -> None:
-    record = RetiredEpochs()
+async def test_held_epochs_replace_retired_ones(
+    held: str, offered: str, installed: str, tmp_path: Path
+) -> None:
+    record = RetiredEpochs(tmp_path / "retired.json")
     await record.admit("node", keys(held), {})
     assert await record.admit("node", keys(offered), keys(held)) == keys(installed)
     assert record.refused == ({} if offered == installed else {"net": 6})

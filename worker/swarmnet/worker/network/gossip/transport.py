@@ -56,7 +56,7 @@ class Gossip:
         changed: Callable[[str], None],
         meta: bytes = b"",
         *,
-        pair_key: PairKey | None = None,
+        pair_key: PairKey | None,
     ) -> None:
         self._bind = bind
         self._changed = changed

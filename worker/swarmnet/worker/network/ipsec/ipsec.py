@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import AbstractContextManager, closing, nullcontext
+from contextlib import AbstractContextManager, closing
 from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, TypeVar
@@ -52,7 +52,7 @@ class Ipsec:
         self,
         netlink: Netlink | None,
         ledger: Ledger,
-        installing: Callable[[bool], AbstractContextManager[object]] = nullcontext,
+        installing: Callable[[bool], AbstractContextManager[object]],
     ) -> None:
         self._installing = installing
         self._netlink = netlink

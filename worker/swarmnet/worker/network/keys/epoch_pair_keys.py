@@ -47,10 +47,10 @@ def _key(private: bytes) -> _Key:
 class EpochPairKeys:
     """Creates, saves and erases this worker's X25519 keys, one for each key epoch of each network.
 
-    Without `folder` the keys last as long as the process. Without `boot_key` none are created.
+    Without `boot_key` none are created.
     """
 
-    def __init__(self, folder: Path | None, boot_key: PairKey | None) -> None:
+    def __init__(self, folder: Path, boot_key: PairKey | None) -> None:
         self._folder = folder
         self._boot = boot_key.public if boot_key is not None else b""
         self._keys: dict[str, dict[int, _Key]] = {}
@@ -117,21 +117,18 @@ class EpochPairKeys:
         gone = self._keys.keys() - set(networks)
         for scope in gone:
             del self._keys[scope]
-        if self._folder is not None and (gone or not self._has_cleaned):
+        if gone or not self._has_cleaned:
             erase(self._folder, keep={_file_name(each) for each in networks})
             self._has_cleaned = True
 
     def _load(self, scope: str) -> dict[int, _Key]:
-        if self._folder is not None:
-            with suppress(FileNotFoundError, struct.error):  # lost keys are replaced
-                content = (self._folder / _file_name(scope)).read_bytes()
-                if content.startswith(self._boot):
-                    return {n: _key(private) for n, private in _ENTRY.iter_unpack(content[PAIR_KEY_BYTES:])}
+        with suppress(FileNotFoundError, struct.error):  # lost keys are replaced
+            content = (self._folder / _file_name(scope)).read_bytes()
+            if content.startswith(self._boot):
+                return {n: _key(private) for n, private in _ENTRY.iter_unpack(content[PAIR_KEY_BYTES:])}
         return {}
 
     def _save(self, scope: str, keys: Mapping[int, _Key]) -> None:
-        if self._folder is None:
-            return
         path = self._folder / _file_name(scope)
         entries = (_ENTRY.pack(epoch, key.private.reveal()) for epoch, key in keys.items())
         try:

@@ -28,12 +28,12 @@ _MAX_SCOPES: Final = 2 * MAX_NETWORKS
 class RetiredEpochs:
     """The record of key epochs that this worker has erased, so that it refuses them if they are sent again.
 
-    Without `path`, the record lasts as long as the process. Raises Internal if the file is damaged.
+    Raises Internal if the file is damaged.
     """
 
-    def __init__(self, path: Path | None = None) -> None:
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._node_id, self._retired = _load(path) if path is not None else ("", {})
+        self._node_id, self._retired = _load(path)
         self._unsaved = False
         self.refused: dict[str, int] = {}
         """The highest retired epoch of each scope for which the last assignment contained a retired one."""
@@ -71,8 +71,7 @@ class RetiredEpochs:
     async def _save(self) -> None:
         content = json.dumps({"node": self._node_id, "retired": self._retired}).encode()
         try:
-            if self._path is not None:
-                await asyncio.to_thread(replace_file, self._path, content)
+            await asyncio.to_thread(replace_file, self._path, content)
         except OSError as error:  # refusing to rotate would keep the old key in use
             self.error = f"cannot record retired key epochs: {error}"
         else:

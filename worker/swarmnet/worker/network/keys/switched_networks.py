@@ -29,12 +29,12 @@ _MAX_NETWORKS: Final = 2 * MAX_NETWORKS
 class SwitchedNetworks:
     """The furthest stage that this worker has had in each network that it has switched to ESP.
 
-    Without `path`, the record lasts as long as the process. Raises Internal if the file is damaged.
+    Raises Internal if the file is damaged.
     """
 
-    def __init__(self, path: Path | None = None) -> None:
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._stages = _load(path) if path is not None else {}
+        self._stages = _load(path)
         self._unsaved = False
         self.refused: frozenset[str] = frozenset()
         """The ids of the networks for which the last assignment had an earlier stage."""
@@ -71,8 +71,7 @@ class SwitchedNetworks:
 
     async def _save(self) -> None:
         try:
-            if self._path is not None:
-                await asyncio.to_thread(replace_file, self._path, json.dumps(self._stages).encode())
+            await asyncio.to_thread(replace_file, self._path, json.dumps(self._stages).encode())
         except OSError as error:  # refusing to switch would keep plaintext in use
             self.error = f"cannot record which networks are encrypted: {error}"
         else:
