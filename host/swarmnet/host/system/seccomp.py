@@ -27,7 +27,7 @@ _COMPAT_ARCHITECTURE: Final = {0xC000003E: 0x40000003, 0xC00000B7: 0x40000028}
 """x86-64 runs programs for i386, and aarch64 those for arm."""
 _ARM_PRIVATE: Final = range(0xF0001, 0xF0007)
 """32-bit ARM's calls outside its table, from breakpoint to get_tls. Every C library starts with set_tls."""
-NOT_EQUAL, EQUAL, MASKED_EQUAL = 1, 4, 7
+EQUAL, GREATER, MASKED_EQUAL = 4, 6, 7
 
 
 class Condition(ctypes.Structure):

@@ -33,8 +33,8 @@ def test_system_call_numbers_match_libseccomp(machine: str) -> None:
     assert ours == theirs
 
 
-def _verdict(program: bytes, architecture: int, number: int) -> int:
-    """Evaluate a classic BPF filter for a call whose arguments are zero."""
+def _verdict(program: bytes, architecture: int, number: int, first: int = 0) -> int:
+    """Evaluate a classic BPF filter for a call whose arguments after the first are zero."""
     instructions, position, value = list(struct.iter_unpack("HBBI", program)), 0, 0
     while True:
         code, if_true, if_false, constant = instructions[position]
@@ -42,7 +42,7 @@ def _verdict(program: bytes, architecture: int, number: int) -> int:
         if code == 0x06:
             return constant
         if code == 0x20:
-            value = {0: number, 4: architecture}.get(constant, 0)
+            value = {0: number, 4: architecture, 16: first & 0xFFFFFFFF, 20: first >> 32}.get(constant, 0)
         elif code == 0x05:
             position += constant
         else:
@@ -67,3 +67,28 @@ def test_filter_allows_the_private_calls_of_32_bit_arm(monkeypatch: pytest.Monke
 def test_filters_cover_32_bit_programs_on_both_architectures() -> None:
     """The kernel also runs 32-bit programs, whose system calls have different numbers."""
     assert seccomp._COMPAT_ARCHITECTURE.keys() == set(_ARCHITECTURES.values())
+
+
+@pytest.mark.parametrize(
+    ("architecture", "numbers"),
+    [(0xC000003E, (41, 53)), (0xC00000B7, (198, 199)), (0x40000003, (359, 360)), (0x40000028, (281, 288))],
+    ids=["x86_64", "aarch64", "i386", "arm"],
+)
+def test_socket_and_socketpair_allow_only_the_listed_families(monkeypatch, architecture, numbers):
+    if architecture != (native := seccomp._load().seccomp_arch_native()):
+        monkeypatch.setitem(seccomp._COMPAT_ARCHITECTURE, native, architecture)
+    program = syscalls.filter_for.__wrapped__(tuple(range(64)))
+    families = [*range(64), 0x10002, 0xFFFFFFFF]
+    if architecture in _ARCHITECTURES.values():
+        families += [1 << 32 | each for each in families]
+    expected = dict.fromkeys(families, 0x50000 | errno.EAFNOSUPPORT)
+    expected |= dict.fromkeys((1, 2, 10, 16, 17), 0x7FFF0000)
+    for number in numbers:
+        assert {each: _verdict(program, architecture, number, each) for each in families} == expected
+
+
+def test_i386_programs_keep_every_operation_of_socketcall(monkeypatch):
+    i386, socketcall = 0x40000003, 102
+    monkeypatch.setitem(seccomp._COMPAT_ARCHITECTURE, seccomp._load().seccomp_arch_native(), i386)
+    program = syscalls.filter_for.__wrapped__(())
+    assert {_verdict(program, i386, socketcall, each) for each in range(1, 21)} == {0x7FFF0000}

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import os
+import shlex
 import shutil
+import subprocess
 from collections.abc import Iterator
 
 import pytest
@@ -97,6 +100,56 @@ async def test_seccomp_filter_allows_ordinary_programs(bench: Bench) -> None:
 async def test_task_cannot_create_namespaces(bench: Bench, user: str) -> None:
     bench.start("sh", "-c", _NAMESPACE, user=user)
     await bench.reached(types.TASK_STATE_COMPLETE)
+
+
+_FAMILIES = """
+import errno, socket
+def passes(create, family):
+    try:
+        create(family, 0x100)  # invalid flags, so that the kernel creates nothing and loads no module
+    except OSError as error:
+        return {errno.EINVAL: True, errno.EAFNOSUPPORT: False}[error.errno]
+for create in (socket.socket, socket.socketpair):
+    print(*(each for each in range(64) if passes(create, each)))
+"""
+
+
+async def test_task_health_check_and_exec_get_only_the_listed_socket_families(bench: Bench) -> None:
+    probe = shlex.join(["python3", "-c", _FAMILIES])
+    check = types.HealthCheck(
+        test=["CMD-SHELL", f"test -e /tmp/task && (test -e /tmp/check || {probe} > /tmp/check)"],
+        interval={"nanos": 100_000_000},
+        retries=10_000,
+    )
+    command = f"{probe} > /tmp/new; mv /tmp/new /tmp/task; sleep 1d"
+    bench.start("sh", "-c", command, user="root", cap_add=["SETUID", "SYS_NICE"], health=check)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    result = await bench.executor.execute(TASK, ["sh", "-c", f"cat /tmp/task /tmp/check; {probe}"])
+    assert result.out.decode().splitlines() == ["1 2 10 16 17"] * 6
+
+
+_I386_PROGRAM = """
+static int call(int number, int b, int c) {
+    __asm__ volatile("int $0x80" : "+a"(number) : "b"(b), "c"(c), "d"(0) : "memory");
+    return number;
+}
+void _start(void) {
+    enum { EXIT = 1, SOCKETCALL = 102, SOCKET = 359, INET = 2, ALG = 38, EAFNOSUPPORT = 97 };
+    int tcp[] = {INET, 1, 0};
+    int works = call(SOCKETCALL, 1, (int)tcp) >= 0 && call(SOCKET, INET, 1) >= 0;
+    call(EXIT, !works ? 1 : call(SOCKET, ALG, 0x100) == -EAFNOSUPPORT ? 0 : 2, 0);
+}
+"""
+
+
+async def test_32_bit_program_creates_sockets(bench: Bench, tmp_path_factory: pytest.TempPathFactory) -> None:
+    program = tmp_path_factory.mktemp("programs") / "i386"
+    build = ["gcc", "-m32", "-static", "-nostdlib", "-fno-stack-protector", "-xc", "-", "-o", program]
+    await asyncio.to_thread(subprocess.run, build, input=_I386_PROGRAM, text=True, check=True)
+    mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source=str(program), target="/run/i386")]
+    bench.start("sh", "-c", "/run/i386; echo $?", user="root", mounts=mounts)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "0\n"
 
 
 async def test_spec_without_a_filter_gets_the_default_one(

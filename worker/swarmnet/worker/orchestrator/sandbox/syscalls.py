@@ -11,12 +11,13 @@ from __future__ import annotations
 import errno
 from collections.abc import Collection, Iterator
 from functools import cache
+from socket import AF_INET, AF_INET6, AF_NETLINK, AF_PACKET, AF_UNIX
 from typing import Final
 
 from swarmnet.host.system.seccomp import (
     EQUAL,
+    GREATER,
     MASKED_EQUAL,
-    NOT_EQUAL,
     Condition,
     Rule,
     calls,
@@ -57,8 +58,10 @@ _PERSONALITIES: Final = (0, 0x0008, 0x20000, 0x20008, 0xFFFFFFFF)
 """The allowed personalities: Linux, 32-bit, each also with a 2.6 version number, and the query value. Others
 disable memory protections.
 """
-_VSOCK: Final = 40
-"""AF_VSOCK, with which a virtual machine talks to its hypervisor."""
+_FAMILIES: Final = (AF_UNIX, AF_INET, AF_INET6, AF_NETLINK, AF_PACKET)
+"""The allowed socket families. i386's socketcall evades the list, because its arguments are in memory. It
+stays allowed, since 32-bit C libraries create all their sockets with it.
+"""
 
 
 @cache
@@ -71,13 +74,24 @@ def _rules(capabilities: Collection[int]) -> Iterator[Rule]:
     refused = _REFUSED.union(
         *(names for needed, names in _BY_CAPABILITY.items() if needed not in capabilities)
     )
-    for call in sorted(calls(_NEWEST)):
+    # libseccomp copies socket rules to socketcall, where they conflict unless that call is already allowed.
+    for call in sorted(calls(_NEWEST), key=lambda call: (call in _CONDITIONAL, call)):
         if call in refused:
             yield Rule(call, errno.EPERM)
         elif call in _CONDITIONAL:
             yield from _CONDITIONAL[call]
         else:
             yield Rule(call)
+
+
+def _family_rules(call: str) -> Iterator[Rule]:
+    """Allow _FAMILIES, and fail as a kernel without the family does, which programs expect.
+
+    All 64 bits are compared, so upper bits, which the kernel ignores, cannot disguise a family.
+    """
+    for family in range(max(_FAMILIES) + 1):
+        yield Rule(call, 0 if family in _FAMILIES else errno.EAFNOSUPPORT, Condition(0, EQUAL, family))
+    yield Rule(call, errno.EAFNOSUPPORT, Condition(0, GREATER, max(_FAMILIES)))
 
 
 _CONDITIONAL: Final = {
@@ -87,5 +101,6 @@ _CONDITIONAL: Final = {
     ),
     "clone3": (),  # a filter cannot read its flags in memory; the C library falls back to clone
     "personality": tuple(Rule("personality", 0, Condition(0, EQUAL, each)) for each in _PERSONALITIES),
-    "socket": (Rule("socket", 0, Condition(0, NOT_EQUAL, _VSOCK)),),
+    "socket": tuple(_family_rules("socket")),
+    "socketpair": tuple(_family_rules("socketpair")),
 }
