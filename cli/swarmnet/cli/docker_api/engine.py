@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import secrets
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
@@ -14,6 +16,7 @@ from urllib.parse import quote
 from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, UnixConnector, web
 
 from swarmnet.core.docker.networks import is_engine_local
+from swarmnet.core.docker.routing import VIA
 from swarmnet.core.docker.versions import NEWEST, Version, parse_version
 from swarmnet.core.errors import Unavailable
 
@@ -29,6 +32,8 @@ _WITHOUT: Final = (
 on from containers to services.
 """
 _HOP_BY_HOP_HEADERS: Final = ("Host", "Connection", "Content-Length", "Transfer-Encoding", "Expect")
+PASSED_GATEWAYS: Final[ContextVar[tuple[str, ...]]] = ContextVar("passed_gateways", default=())
+"""The gateways that the request being handled has passed. Requests on its behalf name them too."""
 
 
 class Reply(NamedTuple):
@@ -54,6 +59,14 @@ class Engine:
 
     def __init__(self, path: str) -> None:
         self.path = path
+        self.gateway_id = secrets.token_hex(8)
+
+    def loop_error(self) -> Unavailable:
+        return Unavailable(
+            f"`swarmnet docker-api` received its own request: its engine socket {self.path} leads back to it",
+            hint="Remove the link, mount or second gateway at that path, or restart docker-api with --engine "
+            "set to the Docker engine's own socket, or to '' for none.",
+        )
 
     def unavailable_error(self) -> Unavailable:
         where = f"none responds at {self.path}" if self.path else "none is configured"
@@ -115,11 +128,15 @@ class Engine:
     async def _request(self, method: str, path: str, **options: Any) -> AsyncIterator[ClientResponse]:
         if not self.path:
             raise self.unavailable_error()
+        via = ", ".join((*PASSED_GATEWAYS.get(), self.gateway_id))
+        options["headers"] = {**options.get("headers", {}), VIA: via}
         try:
             async with (
                 ClientSession(connector=UnixConnector(self.path)) as session,
                 session.request(method, f"http://docker{path}", **options) as response,
             ):
+                if response.status == HTTPStatus.LOOP_DETECTED:
+                    raise self.loop_error()
                 yield response
         except (ClientError, TimeoutError, OSError):
             raise self.unavailable_error() from None

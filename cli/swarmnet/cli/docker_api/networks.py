@@ -190,8 +190,10 @@ async def _prune_local(gateway: Gateway, request: web.Request) -> list[str] | No
     still has the networks and the worker recreates the mirrors.
     """
     try:
-        before = (await gateway.engine.ask("GET", "/networks")).document or []
-        mirrors = {each["Name"] for each in before if not is_engine_local(each)}
+        before = await gateway.engine.ask("GET", "/networks")
+        if before.status != HTTPStatus.OK:
+            return None
+        mirrors = {each["Name"] for each in before.document or () if not is_engine_local(each)}
         reply = await gateway.engine.ask("POST", "/networks/prune", request.query)
     except Unavailable:
         return None

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Coroutine
+from http import HTTPStatus
 from typing import Any, Final
 
 from swarmnet.cli.docker_api.clients import Clients, Peer, client_of, subject_values
@@ -78,7 +79,7 @@ class _Connection(asyncio.Protocol):
         assert self._transport is not None
         self._buffer += data
         try:
-            head = read_head(self._buffer)
+            head = read_head(self._buffer, self._router.engine.gateway_id)
         except ValueError as error:
             self._cancel_timeout()
             refuse(self._transport, InvalidArgument(str(error)))
@@ -104,6 +105,9 @@ class _Connection(asyncio.Protocol):
             self._route(transport, head)
 
     def _route(self, transport: asyncio.Transport, head: Head) -> None:
+        if head.has_looped:
+            refuse(transport, self._router.engine.loop_error(), HTTPStatus.LOOP_DETECTED)
+            return
         if not head.for_swarmnet:
             transport.pause_reading()
             self._router.proxy(transport, head.forwarded)
@@ -174,11 +178,11 @@ async def _copy(
         to.close()
 
 
-def refuse(transport: asyncio.Transport, error: SwarmnetError) -> None:
+def refuse(transport: asyncio.Transport, error: SwarmnetError, status: int | None = None) -> None:
     """Write an HTTP error response directly to the transport, and close it."""
     body = json.dumps({"message": with_docker_commands(str(error))}).encode() + b"\n"
     head = (
-        f"HTTP/1.1 {status_of(error)} Refused\r\nContent-Type: application/json\r\n"
+        f"HTTP/1.1 {status or status_of(error)} Refused\r\nContent-Type: application/json\r\n"
         f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
     )
     transport.write(head.encode() + body)

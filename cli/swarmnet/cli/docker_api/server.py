@@ -18,12 +18,14 @@ from aiohttp.typedefs import Handler
 
 from swarmnet.cli.docker_api import blobs, containers, events, networks, nodes, services, swarm, system, tasks
 from swarmnet.cli.docker_api.clients import Clients
+from swarmnet.cli.docker_api.engine import PASSED_GATEWAYS
 from swarmnet.cli.docker_api.gateway import CLIENTS, GATEWAY, Gateway, error_response, gateway_of
 from swarmnet.cli.docker_api.router import Router
 from swarmnet.cli.docker_api.tls import TlsProtocol
 from swarmnet.core.compat import wording
 from swarmnet.core.docker.http_errors import NO_PAGE, NOT_A_MANAGER, status_of, with_docker_commands
 from swarmnet.core.docker.read_only import denial_reason
+from swarmnet.core.docker.routing import VIA, gateway_ids
 from swarmnet.core.docker.versions import NEWEST, split_path, version_error
 from swarmnet.core.errors import NotAManager, NotFound, SwarmnetError
 from swarmnet.core.limits import MAX_MESSAGE_BYTES
@@ -32,7 +34,7 @@ _MODULES: Final = (system, swarm, events, nodes, services, tasks, blobs, network
 
 
 def application(gateway: Gateway, clients: Clients) -> web.Application:
-    app = web.Application(middlewares=[_error_middleware], client_max_size=MAX_MESSAGE_BYTES)
+    app = web.Application(middlewares=[_via_middleware, _error_middleware], client_max_size=MAX_MESSAGE_BYTES)
     app[GATEWAY], app[CLIENTS] = gateway, clients
     app.add_routes(_routes())
     app.on_response_prepare.append(_finish_response)
@@ -67,6 +69,12 @@ def _routes() -> Iterator[web.RouteDef]:
             assert isinstance(route, web.RouteDef)
             for prefix in ("", r"/{api:v\d+\.\d+}"):
                 yield web.RouteDef(route.method, prefix + route.path, route.handler, route.kwargs)
+
+
+@web.middleware
+async def _via_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+    PASSED_GATEWAYS.set(gateway_ids(request.headers.getall(VIA, ())))
+    return await handler(request)
 
 
 @web.middleware

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import select
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
@@ -24,6 +25,7 @@ from swarmnet.cli.docker_api.server import serving
 from swarmnet.client.client import Client
 from swarmnet.core.errors import DeadlineExceeded, NotAManager
 
+VIA_LINE = re.compile(rb"Swarmnet-Via: \w+\r\n")
 LOCAL = {"Name": "mine", "Id": "f" * 64, "Scope": "local", "Driver": "bridge", "Labels": {}}
 MIRROR = LOCAL | {"Name": "front", "Driver": "swarmnet"}
 """The worker's mirror of a swarm network in the engine."""
@@ -101,9 +103,9 @@ class Setup:
 
 
 @asynccontextmanager
-async def gateway(folder: Path, engine: str) -> AsyncIterator[str]:
+async def gateway(folder: Path, engine: str, name: str = "d.sock") -> AsyncIterator[str]:
     swarm = DirectClient(make_api(make_swarm(), FakeManagers({HERE: True, "node-m2": False})))
-    path = str(folder / "d.sock")
+    path = str(folder / name)
     with unix_socket(path) as listening:
         async with serving(
             Gateway(cast("Client", swarm), Engine(engine), read_only=False), listening, tls=None
@@ -145,14 +147,14 @@ async def test_engine_request_is_forwarded_unchanged(setup: Setup) -> None:
     data = head + b"\r\n\r\n\x00\x01\r\n"
     answer = await setup.send_raw(data)
     assert answer.startswith(b"HTTP/1.1 404 X")
-    assert [each.replace(b"Connection: close\r\n", b"") for each in setup.engine.asked] == [data]
+    assert [VIA_LINE.sub(b"", e).replace(b"Connection: close\r\n", b"") for e in setup.engine.asked] == [data]
 
 
 async def test_upgraded_connection_is_bidirectional_with_half_close(setup: Setup) -> None:
     head = b"POST /exec/1/start HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: 0\r\n\r\n"
     data = bytes(range(256)) * 1000
     answer = await setup.send_raw(head + data, end=True)
-    assert setup.engine.asked == [head + data]
+    assert [VIA_LINE.sub(b"", each) for each in setup.engine.asked] == [head + data]
     assert answer.partition(b"\r\n\r\n")[2] == data[::-1]
 
 
@@ -255,3 +257,44 @@ async def test_outside_a_swarm_the_engine_answers(setup: Setup, monkeypatch: pyt
     assert await setup.ask("GET", "/networks") == (200, [])
     assert (await setup.ask("GET", "/networks/absent"))[0] == 404
     assert b"container" in await setup.send_raw(b"GET /events HTTP/1.1\r\nHost: x\r\n\r\n")
+
+
+@pytest.mark.parametrize("gateways", [1, 2, 3])
+async def test_gateway_refuses_its_own_requests(tmp_path: Path, gateways: int) -> None:
+    link = tmp_path / "e.sock"
+    async with AsyncExitStack() as stack:
+        path = str(link)
+        for number in range(gateways):
+            path = await stack.enter_async_context(gateway(tmp_path, path, f"{number}.sock"))
+        link.symlink_to(path)
+        setup = Setup(path, FakeEngine(""))
+        for request, expected in (
+            (("GET", "/containers/json"), 508),
+            (("POST", "/containers/create", {"Image": "nginx"}), 503),
+        ):
+            status, answer = await setup.ask(*request)
+            assert status == expected
+            assert re.search(r"its own request.*\.sock leads back.*--engine", str(answer))
+        for target in ("/version", "/info", "/networks", "/services"):
+            assert (await setup.ask("GET", target))[0] == 200
+        assert (await setup.ask("POST", "/networks/prune"))[0] == 200
+
+        link.unlink()
+        await stack.enter_async_context(await asyncio.start_unix_server(setup.engine.serve, link))
+        assert (await setup.ask("POST", "/containers/create", {"Image": "nginx"}))[0] == 201
+
+
+async def test_chain_of_gateways_reaches_the_engine(setup: Setup, tmp_path: Path) -> None:
+    async with gateway(tmp_path, setup.path, "outer.sock") as path:
+        outer = Setup(path, setup.engine)
+        ping = b"GET /_ping HTTP/1.1\r\nHost: x\r\nswarmnet-via: \xff,, 12\r\n\r\n"
+        assert b"\r\nApi-Version: 1.41\r\n" in await outer.send_raw(ping)
+        assert await outer.ask("GET", "/images/json") == (404, {"message": "no such thing"})
+        assert (await outer.ask("POST", "/containers/create", {"Image": "nginx"}))[0] == 201
+    named = [b" ".join(re.findall(rb"Swarmnet-Via: (.*)", each)) for each in setup.engine.asked]
+    assert {len(set(re.findall(rb"\w{16}", each))) for each in named} == {2}
+
+
+async def test_prune_skips_an_engine_that_answers_with_an_error(setup: Setup, monkeypatch) -> None:
+    monkeypatch.setitem(ANSWERS, "GET /networks", (503, {"message": "a gateway without swarm or engine"}))
+    assert await setup.ask("POST", "/networks/prune") == (200, {"NetworksDeleted": ["plain"]})
