@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
+from tests.timeouts import TIMEOUT_S
+from tests.unit.stand_in_manager import StandIn, assignment, running
+from tests.unit.worker.test_worker_local import Host, QuietKernel, info, join
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.local_pb2 import LocalInfo
 from swarmnet.cli.doctor.abilities import findings
 from swarmnet.core.abilities import Ability, report
 from swarmnet.core.errors import NotSupportedHere
+from swarmnet.core.network.conditions import describe
 from swarmnet.host.system import distribution, kernel_setup
 from swarmnet.worker import abilities
 from swarmnet.worker.network.datapath.datapath import Capability
@@ -31,7 +37,7 @@ def host(tmp_path, monkeypatch):
         monkeypatch.setattr(distribution, "current", lambda: distribution.Distribution(family))
         for name, text in files.items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-            (tmp_path / name).write_text(text)
+            (tmp_path / name).write_text(text, errors="surrogateescape")
 
     return make
 
@@ -110,3 +116,81 @@ async def test_esp_is_probed_until_it_works(monkeypatch):
     await own.begin()
     await own.run()
     assert reported == [Ability.ESP.absent("no esp4", "Load it."), Ability.ESP.present()]
+
+
+WORKING = LocalInfo(abilities=[Ability.ESP.present()])
+LOADED = {
+    f"sys/module/{each}/initstate": "live\n"
+    for each in ("esp4", "esp6", "xfrm_user", "xfrm_algo", "seqiv", "vxlan", "rxrpc")
+}
+
+
+def warnings(worker=WORKING, ip_version=4):
+    return [each.message for each in findings(worker, ip_version) if each.state == "warning"]
+
+
+@pytest.mark.parametrize(
+    ("files", "named"),
+    [
+        ({BLOCK: "install esp4 /bin/false\nblacklist esp4"}, f"esp4: /{BLOCK} has `install esp4 /bin/false`"),
+        ({BLOCK: "\ufeffinstall\tesp4  /bin/true\r\n"}, "`install esp4 /bin/true`"),
+        ({BLOCK: "# f\udcfcr \x1b\n  blacklist xfrm-user # why"}, '("f\ufffdr ?")'),
+        ({BLOCK: "install seqiv logger -i no # undo with modprobe -i seqiv"}, "without seqiv"),
+        ({BLOCK: "install xfrm_algo \\\n/bin/false"}, "without xfrm_algo"),
+        ({BLOCK: "alias xfrm-type-2-50 off"}, "without esp4"),
+        ({"etc/modprobe.d/\udcff.conf": "blacklist vxlan"}, "vxlan: /etc/modprobe.d/?.conf"),
+        ({"lib/modprobe.d/a.conf": "blacklist esp4", "run/modprobe.d/a.conf": ""}, "/lib/modprobe.d/a.conf"),
+        ({"proc/cmdline": "modprobe.blacklist=esp4"}, "/proc/cmdline"),
+    ],
+)
+def test_doctor_warns_of_a_block_that_takes_effect_at_the_next_boot(host, files, named):
+    host("debian", LOADED | files)
+    (message,) = warnings()
+    assert named in message
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {BLOCK: "blacklist gcm\nblacklist ctr", "sys/module/gcm/uevent": ""},  # built in
+        {BLOCK: "blacklist rxrpc\nblacklist xfrm_algo\n#blacklist esp4\ninstall esp4\nblacklist"},
+        {BLOCK: "install esp4 logger esp; /sbin/modprobe -qi esp4\nalias xfrm-type-2-50 esp4"},
+        dict.fromkeys((f"{BLOCK}.bak", "etc/modprobe.d/.a.conf", f"{BLOCK}/a.conf"), "blacklist esp4"),
+        {"run/modprobe.d/a.conf": "blacklist esp4", "proc/sys/kernel/modules_disabled": "1"},
+    ],
+)
+def test_doctor_ignores_settings_that_leave_esp_working_after_a_boot(host, files):
+    host("debian", LOADED | files)
+    assert not warnings()
+
+
+def test_block_of_esp6_matters_only_on_an_ipv6_underlay(host):
+    host("debian", LOADED | {BLOCK: "blacklist esp6"})
+    assert [len(warnings(ip_version=each)) for each in (4, 6)] == [0, 1]
+
+
+async def test_running_worker_reports_a_block_until_it_is_lifted(host, tmp_path, monkeypatch):
+    async def next_conditions(count):
+        async with asyncio.timeout(TIMEOUT_S):
+            while True:
+                said = await stream.said.get()
+                if said.HasField("capabilities") and len(said.capabilities.conditions) == count:
+                    return said.capabilities.conditions
+
+    monkeypatch.setattr(abilities, "_POLL_S", 0.01)
+    monkeypatch.setattr(QuietKernel, "start", AsyncMock(return_value=Capability(esp=True, reason="")))
+    host("debian", LOADED)
+    worker, manager = Host(tmp_path), StandIn()
+    async with running(manager):
+        async with worker.up() as stub:
+            await join(stub, manager)
+        async with worker.up() as stub:
+            stream = await manager.stream()
+            assert not (await stream.next("hello")).capabilities.conditions
+            stream.assign(assignment(manager))
+            host("debian", {BLOCK: "blacklist esp4\nblacklist esp6"})
+            (condition,) = await next_conditions(1)
+            assert "will stop on w1 at its next boot, without esp4" in describe(condition, "w1").message
+            assert not warnings(await info(stub)), "doctor shows the worker's conditions only once"
+            (tmp_path / BLOCK).unlink()
+            await next_conditions(0)

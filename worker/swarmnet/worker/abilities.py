@@ -13,6 +13,7 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.abilities import Ability, esp_row
 from swarmnet.core.errors import NotSupportedHere
+from swarmnet.host.system import esp_modules
 from swarmnet.worker.network.abilities import probe_network
 from swarmnet.worker.network.datapath.datapath import Capability
 from swarmnet.worker.network.firewall import libnftables
@@ -58,6 +59,15 @@ class Abilities:
             before, self.esp = self.esp, await self._probe_esp()
             if self.esp != before:
                 self._changed()
+
+    async def watch_modules(
+        self, ip_version: int, report: Callable[[list[types.NodeCondition]], None]
+    ) -> None:
+        """While ESP works, keep reporting the module blocks that will stop it at the next boot."""
+        while True:
+            if self.esp.available:
+                report(await asyncio.to_thread(esp_modules.conditions, ip_version))
+            await asyncio.sleep(_POLL_S)
 
     async def _probe_esp(self) -> types.HostAbility:
         found = await self._datapath.start()

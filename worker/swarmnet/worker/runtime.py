@@ -19,6 +19,7 @@ from swarmnet.core.network.firewall.dns_capture import Captured
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.text import hostport
 from swarmnet.host.aio.cancellation import cancel_and_wait
+from swarmnet.host.system import own_address
 from swarmnet.worker.abilities import Abilities, ProbedDatapath
 from swarmnet.worker.agent import Agent, ExternalContainers
 from swarmnet.worker.conditions import Conditions
@@ -145,6 +146,7 @@ class Runtime:
         )
         self.agent = Agent(self.network, TaskReconciler(executors, sweep), self._report, external)
         self.quotas = QuotaWatch(datapath.quota_drops, partial(self.conditions.set, "quotas"))
+        self._ip_version = own_address.version_of(config.data_path)
         self._admit_tunnels = datapath.admit_tunnels
         self._plaintext_senders = datapath.plaintext_senders
         self.abilities = Abilities(datapath, self._changed, runs_tasks=not config.network_only)
@@ -172,6 +174,7 @@ class Runtime:
         own = (
             self.agent.run(),
             self.abilities.run(),
+            self.abilities.watch_modules(self._ip_version, partial(self.conditions.set, "modules")),
             self.quotas.run(),
             self.paths.run(),
             plaintext_sinks.watch(self._plaintext_senders, partial(self.conditions.set, "plaintext")),

@@ -8,13 +8,15 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarmnet.api.v1.local_pb2 import LocalInfo
+from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding
 from swarmnet.core.abilities import Ability
+from swarmnet.host.system import esp_modules
 
 _PROBE: Final = (sys.executable, "-P", "-m", "swarmnet.worker.abilities")
 
 
-def findings(worker: LocalInfo | None) -> Iterator[Finding]:
+def findings(worker: LocalInfo | None, ip_version: int = 4) -> Iterator[Finding]:
     """Describe the running worker's table. If there is none, run the worker's probes."""
     info = worker if worker is not None and worker.abilities else _probe()
     if not info.abilities:
@@ -29,6 +31,9 @@ def findings(worker: LocalInfo | None) -> Iterator[Finding]:
         fix = row.remedy or "Run `swarmnet monitor --worker` on this host for details."
         if ability is Ability.ESP and row.available:
             yield Finding("ESP", "AES-256-GCM ESP works")
+            shown = () if worker is None else worker.conditions
+            blocks = (each for each in esp_modules.conditions(ip_version) if each not in shown)
+            yield from condition_findings((each, "this host", "", None) for each in blocks)
         elif ability is Ability.ESP:
             message = f"tasks of encrypted networks are not placed here: {row.reason}"
             yield Finding("ESP", message, "problem", fix)

@@ -103,6 +103,8 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
     )
     infos: dict[Kind, local_pb2.LocalInfo] = {}
     yield from _daemon_errors(run_dir, running, infos)
+    address = _data_path(infos.get("worker"))
+    underlay, version = _underlay(address), own_address.version_of(address)
     if os.geteuid():
         fix = "Run `swarmnet doctor` as root."
         yield Finding("kernel", "only root can check the kernel and the daemons", "warning", fix)
@@ -111,7 +113,7 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
         yield _programs()
         if not programs.missing():  # the kernel checks need these programs
             yield from _kernel(_works)
-            yield from abilities.findings(infos.get("worker"))
+            yield from abilities.findings(infos.get("worker"), version)
             yield _firewall(_works)
             yield from _udp_timeouts(_works)
             yield from other_firewalls.findings(_firewalled_host(running, infos))
@@ -122,8 +124,6 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
         yield Finding("init", message, "warning", install_command("tini-static"))
     yield from _old_kernel(running)
     yield _ports(running)
-    address = _data_path(infos.get("worker"))
-    underlay, version = _underlay(address), own_address.version_of(address)
     yield _mtu(underlay, running, version)
     if underlay[0] and "worker" in infos and infos["worker"].has_lanes:
         yield receive_hash.finding(underlay[0], version)

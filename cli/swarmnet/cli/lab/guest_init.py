@@ -25,7 +25,7 @@ from typing import Final, Literal, TypedDict
 
 from swarmnet.cli.lab.instance import STATE_DIR
 from swarmnet.cli.lab.outside import GUEST_DEVICES
-from swarmnet.host.system import libc
+from swarmnet.host.system import kernel_setup, libc
 
 CHANNELS: Final = {"stdout": "tty0", "stderr": "tty1", "ports": "tty3"}
 """The channels to the host, with their consoles in user-mode-linux. In qemu, they are the ports 1 to 3."""
@@ -112,7 +112,10 @@ def _load_modules(job: Job) -> None:
     (modules / release).mkdir()
     libc.mount(Path(job["releases"], release), modules / release, flags=libc.MS_BIND)
     path = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
-    # The host's modprobe.d is meant for the host's kernel.
+    # The host's modprobe.d is meant for the host's kernel, and workers would warn of its blocks.
+    for settings in {Path("/", each, "modprobe.d").resolve() for each in kernel_setup.MODPROBE_PARENTS}:
+        if settings.is_dir():
+            libc.mount("empty", settings, "tmpfs")
     load = ["modprobe", "-C", os.devnull, "-d", str(_OWN), "-a", *job["modules"]]
     subprocess.run(load, env=path, stderr=subprocess.STDOUT, check=True)
     _make_mount_point(Path("/lib/modules"))  # for the modules that the kernel loads on demand

@@ -11,6 +11,10 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.nat_causes import NatCause, NatCauses, changed_address
 from swarmnet.core.network.stray_plaintext import STOP_TASKS
 
+UPDATE_KERNEL_FIRST: Final = (
+    "Such a block usually guards against a kernel flaw like CVE-2026-43284 or CVE-2026-46300, so update the "
+    "kernel before you lift it."
+)
 _KINDS: Final = {n: name.removeprefix("CONDITION_KIND_").lower() for name, n in types.ConditionKind.items()}
 _EFFECTS: Final = {
     types.TRANSPORT_VXLAN: "unencrypted networks are cut",
@@ -109,13 +113,6 @@ def describe(
             is_cut = any(each.kind == types.CONDITION_KIND_BLOCKED for each in others)
             message, fix = changed_address(host, what)
             return Advice("address", message, "problem" if is_cut else "ok", fix)
-        case types.CONDITION_KIND_PUBLIC_ADDRESS_UNKNOWN:
-            message = f"{host} cannot follow its public address, because its manager does not report one"
-            fix = (
-                "The managers must run 0.6.0 or later, and be reached through the router, not on its LAN or "
-                "by a VPN. Otherwise, restart swarmnet-worker without --follow-public-addr."
-            )
-            return Advice("address", message, "warning", fix)
         case types.CONDITION_KIND_NARROW_PATH:
             message = f"the path from {host} to {peer} carries {mtu} bytes"
             fix = "For larger packets, raise the MTU along that path. Automatic MTUs ignore drained hosts."
@@ -126,15 +123,34 @@ def describe(
             return Advice("paths", f"{message}; {nat.reason}" if nat else message, "ok", fix)
         case types.CONDITION_KIND_MTU_TOO_LARGE:
             return _mtu_too_large(condition, host, peer)
+        case types.CONDITION_KIND_PLAINTEXT:
+            message = f"{peer} sends plaintext of encrypted network {what} to {host}, which drops it"
+            fix = f"The sender is probably a removed node that missed the encryption. {STOP_TASKS}"
+            return Advice("plaintext", message, "problem", fix)
+    return _of_host(condition, host)
+
+
+def _of_host(condition: types.NodeCondition, host: str) -> Advice:
+    """Describe a condition that involves no peer."""
+    what = subject_of(condition)
+    match condition.kind:
+        case types.CONDITION_KIND_PUBLIC_ADDRESS_UNKNOWN:
+            message = f"{host} cannot follow its public address, because its manager does not report one"
+            fix = (
+                "The managers must run 0.6.0 or later, and be reached through the router, not on its LAN or "
+                "by a VPN. Otherwise, restart swarmnet-worker without --follow-public-addr."
+            )
+            return Advice("address", message, "warning", fix)
         case types.CONDITION_KIND_ROUTE_OVERLAP:
             message = (
                 f"network {what} overlaps {host}'s route to {condition.subject}, and hides it from tasks"
             )
             return Advice("subnets", message, "warning", "Create the network again with another --subnet.")
-        case types.CONDITION_KIND_PLAINTEXT:
-            message = f"{peer} sends plaintext of encrypted network {what} to {host}, which drops it"
-            fix = f"The sender is probably a removed node that missed the encryption. {STOP_TASKS}"
-            return Advice("plaintext", message, "problem", fix)
+        case types.CONDITION_KIND_MODULE_BLOCKED:
+            setting = condition.subject.partition("\n")[2]
+            message = f"encrypted networks will stop on {host} at its next boot, without {what}: {setting}"
+            fix = f"Lift the block before the reboot, or drain the node. {UPDATE_KERNEL_FIRST}"
+            return Advice("modules", message, "warning", fix)
         case types.CONDITION_KIND_QUOTA:
             fix = "Make the task reuse its connections, or raise the limit: see Quotas in docs/underlay.md."
             return Advice("quotas", f"the {what} quota drops a task's packets on {host}", "warning", fix)

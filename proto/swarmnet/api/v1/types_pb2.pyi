@@ -111,6 +111,10 @@ class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conditi
     """This node should follow its public address, but its session does not show one. Since 0.6.0"""
     CONDITION_KIND_PLAINTEXT: _ConditionKind.ValueType  # 160
     """Plaintext of the encrypted `network` keeps arriving from `peer_address`, and is dropped. Since 0.6.0"""
+    CONDITION_KIND_MODULE_BLOCKED: _ConditionKind.ValueType  # 180
+    """Encrypted networks need the kernel module `subject`, which is loaded but will be blocked at the next boot. A second
+    line names the setting. Since 0.7.0
+    """
 
 class ConditionKind(_ConditionKind, metaclass=_ConditionKindEnumTypeWrapper): ...
 
@@ -139,6 +143,10 @@ CONDITION_KIND_PUBLIC_ADDRESS_UNKNOWN: ConditionKind.ValueType  # 10
 """This node should follow its public address, but its session does not show one. Since 0.6.0"""
 CONDITION_KIND_PLAINTEXT: ConditionKind.ValueType  # 160
 """Plaintext of the encrypted `network` keeps arriving from `peer_address`, and is dropped. Since 0.6.0"""
+CONDITION_KIND_MODULE_BLOCKED: ConditionKind.ValueType  # 180
+"""Encrypted networks need the kernel module `subject`, which is loaded but will be blocked at the next boot. A second
+line names the setting. Since 0.7.0
+"""
 Global___ConditionKind: _TypeAlias = ConditionKind  # noqa: Y015
 
 class _Transport:

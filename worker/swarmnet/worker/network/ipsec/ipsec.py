@@ -12,12 +12,13 @@ from typing import Any, Final, TypeVar
 
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ESP_KEY_BYTES, ESP_SALT_BYTES
+from swarmnet.core.network.conditions import UPDATE_KERNEL_FIRST
 from swarmnet.core.network.datapath.desired import tunnel_name
 from swarmnet.core.network.datapath.plan import PutSa
 from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.system import kernel_setup
+from swarmnet.host.system import esp_modules, kernel_setup
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.ipsec.ledger import Count, Ledger
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Message, Netlink, NetlinkError
@@ -33,9 +34,9 @@ _MODULES: Final = {
 }
 _ALL_MODULES: Final = "xfrm_user esp4 gcm seqiv"
 _BLOCKED_HINT: Final = (
-    "Such a block usually guards against a kernel flaw like CVE-2026-43284, so update the kernel before you "
-    "lift it. Unencrypted networks work meanwhile. To publish ports without encryption, remove any ingress "
-    "network and its services, and run `swarmnet network create --ingress --opt encrypted=false ingress`."
+    f"{UPDATE_KERNEL_FIRST} Unencrypted networks work meanwhile. To publish ports without encryption, remove "
+    "any ingress network and its services, and run "
+    "`swarmnet network create --ingress --opt encrypted=false ingress`."
 )
 _BATCH_SIZE: Final = 64
 Owned = TypeVar("Owned", Policy, Sa)
@@ -272,6 +273,6 @@ def _probe_esp(netlink: Netlink) -> None:
 def _refusal(reason: str, error: OSError, modules: str) -> NotSupportedHere:
     if error.errno == errno.EPERM:
         return NotSupportedHere(reason, hint="The worker needs the capability CAP_NET_ADMIN.")
-    if block := kernel_setup.module_block(_ALL_MODULES.split()):  # modprobe would override a blacklist
+    if block := kernel_setup.module_block(esp_modules.ESP):  # modprobe would override a blacklist
         return NotSupportedHere(f"ESP is blocked on purpose: {block}", hint=_BLOCKED_HINT)
     return NotSupportedHere(reason, hint=kernel_setup.modules_remedy(modules))
