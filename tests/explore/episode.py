@@ -82,6 +82,7 @@ INVARIANTS: Final = (
     keys.keys_follow_their_schedule,
     keys.old_keys_get_their_grace,
     keys.only_members_hold_keys,
+    keys.returned_nodes_have_the_keys,
     keys.kernels_have_only_live_keys,
     flows.flows_are_kept,
     flows.flows_are_recorded,

@@ -7,6 +7,7 @@
  * may lack the network altogether. A worker that is not `up` gets no assignment, but its tasks keep their traffic
  * until a rotation runs without it. Retiring a task of any of the three workers requests a deferred rotation.
  * While a routine rotation waits for a down worker, that worker counts as up here, and does not report.
+ * Once it is cut off, it does not (core/network/keys/standing.py). Nor does PREPARE wait for a worker that is `behind`.
  * An epoch's number stands for its secret; pair keys are not modelled.
  * The final wait and the grace period last one tick, the deadline two.
  * The rate limit is not modelled: the hostile worker may cause every rotation.
@@ -60,6 +61,7 @@ byte phase = STABLE, older = 1, newest = 1;
 bit rotation_aged, phase_aged;          /* a tick has passed since the rotation or phase began */
 byte up = 3;                            /* a set of workers */
 byte skipped;                           /* workers that missed the deadline of this rotation */
+byte behind;                            /* those that missed the previous one; cleared when PREPARE ends */
 bit deferred;
 #define BIT(n) (1 << (n))
 #define CURRENT (phase == PREPARE -> older : newest)
@@ -88,6 +90,8 @@ bit rolled_back;
 #define AHEAD(w) (IN(reported, w) && refusing[w] && oldest[w] > newest)
 #define ACKED(w) (IN(reported, w) && (phase == PREPARE -> IN(installed[w], newest) : sending[w] == newest))
 #define ABSENT(w) (w == 0 && absent && IN(reported, w))
+#define LACKS_KEY(w) (IN(up, w) && !(IN(reported, w) && sending[w] == older))
+#define STILL_BEHIND (behind & (LACKS_KEY(0) | LACKS_KEY(1) << 1 | (lie == NO_REPORT || lie == RETIRED_ALL) << 2))
 #define LATE(w) (IN(up, w) && !ACKED(w) && !AHEAD(w) && !ABSENT(w))
 
 /* Scratch variables: zero between two events. */
@@ -102,7 +106,11 @@ inline forget_timers() { final_wait = NOT_BEGUN; silent = 0; lagging = 0; draini
 
 inline enter(next) {
   phase = next; phase_aged = 0; forget_timers();
-  if :: phase == STABLE -> skipped = 0 :: else fi;
+  if
+  :: phase == STABLE -> behind = (rotations < ROTATIONS -> skipped : 0); skipped = 0
+  :: phase == SWITCH -> behind = 0
+  :: else
+  fi;
 #ifdef RESTART_STEP
   rotation_aged = 0;
 #endif
@@ -115,6 +123,7 @@ inline enter(next) {
 #endif
 
 inline start() {
+  behind = STILL_BEHIND;
   if
   :: AHEAD(0) || AHEAD(1) || lie == RETIRED_ALL -> skips++; newest = skips * SKIP
   :: else -> if :: requested || RELEASED -> newest++; check(spares_silent, requested || up == 3) :: else fi
@@ -137,6 +146,7 @@ inline wait_or_step() {
   :: final_wait == NOT_BEGUN && waiting && rotation_aged -> final_wait = RUNNING; silent = waiting
   :: else -> silent = silent & waiting
   fi;
+  if :: waiting && (waiting & ~STILL_BEHIND) == 0 -> final_wait = OVER; silent = waiting :: else fi;
   if
   :: final_wait == OVER ->
      late = silent; skipped = skipped | late; steady = steady & ~late;
@@ -176,7 +186,8 @@ inline advance() {
  * This allows more runs in far fewer states. */
 inline abstract_time() {
 #ifdef UNTIMED
-  settled = 1; phase_aged = 1; lagging = 0; draining = 0; ticks = 0; silent = silent & 3; skipped = skipped & 3
+  settled = 1; phase_aged = 1; lagging = 0; draining = 0; ticks = 0; silent = silent & 3; skipped = skipped & 3;
+  behind = behind & 3
 #else
   skip
 #endif
@@ -238,7 +249,7 @@ inline crash(w) {
 inline roll_back() {
   printf("rollback\n");
   if :: installed[0] != installed[1] || installed[0] != BIT(oldest[0]) -> steady = 0 :: else fi;
-  rolled_back = 1; deferred = 0; older = 1; newest = 1; rotation_aged = 0; enter(STABLE); new_leader()
+  rolled_back = 1; deferred = 0; older = 1; newest = 1; rotation_aged = 0; enter(STABLE); behind = 0; new_leader()
 }
 
 #define EVENT(body) d_step { body; abstract_time() }

@@ -37,6 +37,7 @@ from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, spi, split_spi
 from swarmnet.core.network.keys.epoch_pair_keys import decode
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.network.keys.standing import up
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
@@ -44,7 +45,7 @@ from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.registration import register
 from swarmnet.manager.dispatcher.session import message_of
-from swarmnet.manager.network.acks import Acknowledgements, up
+from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import KeyManager, rekey_after_silence, request_rotation
 
 NET = "net-net"
@@ -112,6 +113,8 @@ class World:
         """The workers with a new pair key. Peers cannot talk to them until they learn it."""
         self._rejoined: set[str] = set()
         """The workers whose key for a live epoch changed, with the same effect."""
+        self._selected: dict[str, set[SaId]] = {}
+        """The SAs that each worker's outbound policies selected at the last check."""
         self._secrets: dict[int, bytes] = {}
         self._used: dict[bytes, list[range]] = {}
         for name in self.workers.keys() - keyless:
@@ -367,6 +370,8 @@ class World:
         self.restarted.add(name)
         self._went_away(name)
         self.breaks(name)
+        if self.workers[name].public_key:
+            self._replaces_pair_key(name)
 
     def upgrade(self, name: str) -> None:
         """Restart a 0.1.0 worker as a release that has pair keys."""
@@ -380,8 +385,11 @@ class World:
             self.workers[name].replace_pair_key()
             self.restart(name)
             self._went_away(name)
-            self.replaced.add(name)
-            self.returned_at[name] = _NEVER  # until it registers, peers are given its old key
+            self._replaces_pair_key(name)
+
+    def _replaces_pair_key(self, name: str) -> None:
+        self.replaced.add(name)
+        self.returned_at[name] = _NEVER  # until it registers, peers are given its old key
 
     def _report(self, name: str) -> None:
         session, report = self.sessions.get(name), self.workers[name].report
@@ -437,11 +445,20 @@ class World:
     def check_kernels(self) -> None:
         for name, worker in self.workers.items():
             worker.kernel.transmit(_PACKETS, self._used)
-            live = {split_spi(sa.spi)[2] for sa in worker.kernel.seen_sas()}
+            sas = self._sas(name)
+            self._check_new_policies(name, sas)
+            live = {split_spi(sa.spi)[2] for sa in sas.values()}
             _require(len(live) <= MAX_LIVE_EPOCHS, f"{name} has SAs of epochs {sorted(live)} (mod 16)")
         steady = [name for name in self.holders() if name not in self.catching_up]
         for sender, receiver in permutations(steady, 2):
             self._check_pair(sender, receiver)
+
+    def _check_new_policies(self, name: str, sas: dict[SaId, Sa]) -> None:
+        """Check that each SA precedes its policy. Only a worker that is catching up adds both in one pass."""
+        policies = self.workers[name].kernel.seen_policies()
+        selected = {SaId(e.destination, e.spi) for e in policies if e.direction is Direction.OUT and e.spi}
+        new, self._selected[name] = selected - self._selected.get(name, set()), selected
+        _require(new <= sas.keys(), f"{name} has installed a policy before its SA")
 
     def _check_pair(self, sender: str, receiver: str) -> None:
         policy = self._policy(sender, receiver)
@@ -525,6 +542,7 @@ class World:
             [each.number for each in self.scope().epochs] == [self.current()], "more than one epoch is live"
         )
         ids = entitled(self.state, NET)
+        _require(not self.scope().epochs[0].missed_by, "a worker that has the key still counts as cut off")
         for name, worker in self.workers.items():
             others = [each for each in self.workers if each != name and _id(each) in ids]
             pairs = 2 * len(others) if _id(name) in ids else 0

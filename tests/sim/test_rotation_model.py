@@ -84,6 +84,7 @@ class Replay:
         self.seen["deferred"] += is_deferred and not step.create
         self.seen["released"] += bool(step.create) and self._scope.reason == rotation.NODE_DOWN
         self.seen["late"] += bool(step.late)
+        self.seen["still late"] += bool(step.late) and timers.final_wait is None
         self.seen["absent"] += any(not each.late for each in self._scope.epochs[-1].skipped)
         self.seen["error"] += any(
             acks[n].error for n in rotation.waiting_for(self._scope, up & acks.keys(), acks)
@@ -183,6 +184,7 @@ async def test_code_follows_the_model(runs: list[list[str]]) -> None:
         "deferred",
         "released",
         "late",
+        "still late",
         "absent",
         "error",
         "skip",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import gc
 import logging
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -126,6 +127,22 @@ async def test_silent_worker_is_cut_off_by_other_rotations_and_catches_up(missed
         await world.settles()
         assert world.has_tunnel(*TWO)
         assert world.current() == 1 + missed
+
+
+@pytest.mark.parametrize("fault", [[], [("leader dies",), ("register", "w1")]], ids=scenarios.named)
+@pytest.mark.parametrize("cause", [("rotate",), ("time", "43200")], ids=["requested", "scheduled"])
+@pytest.mark.parametrize("silence", [_SILENCE, _SILENCE[:1]], ids=["down", "late"])
+async def test_rotation_waits_again_for_a_cut_off_worker_only_after_its_return(silence, cause, fault):
+    scheduled = [("time", "43200"), *[("plan",), ("exchange", "w1"), ("time", "10")] * 5]
+    async with scenarios.world(TWO) as world:
+        for event in [*silence, cause, *_WITHOUT_W2 * 2, *fault, *scheduled, *scheduled]:
+            await scenarios.apply_event(world, event)
+        assert (world.current(), world.scope().phase) == (4, rotation.STABLE)
+        await world.settles()
+        for event in [*silence, *scheduled]:
+            await scenarios.apply_event(world, event)
+        assert world.has_tunnel(*TWO)
+        assert world.acks.waiting_for(NET) == ("node-w2",)
 
 
 def _derivations(world: World) -> list[int]:
@@ -257,7 +274,7 @@ def _scopes_of_keys() -> set[str]:
     return {each.scope for each in gc.get_objects() if isinstance(each, EpochSecret | Sa)}
 
 
-@pytest.mark.parametrize("seed", range(1, 31))
+@pytest.mark.parametrize("seed", [*range(1, 31), 196, 297])
 async def test_random_run_keeps_the_invariants(seed: int) -> None:
     await scenarios.RandomRun(seed).run()
 
@@ -292,7 +309,7 @@ _kept_secrets = rotation.kept_secrets
     [
         (rotation, "waiting_for", _waits_for_none, "cannot receive epoch|cannot decrypt epoch"),
         (rotation, "waiting_for", _waits_only_to_prepare, "sends to w. with an SA that it does not have"),
-        (plan_module, "_secure", _policies_first, "has no SA for what it sends"),
+        (plan_module, "_secure", _policies_first, "has installed a policy before its SA"),
         (plan_module, "_outdated_sas", lambda *_: {}, r"has SAs of epochs \[.*, .*, .*, .*\]"),
         (rotation, "kept_secrets", _keeps_all, "secrets of .* are kept"),
         (Ledger, "begin", _from_0, "is reused under one key"),
@@ -309,14 +326,20 @@ _kept_secrets = rotation.kept_secrets
 async def test_broken_rule_is_detected(
     where: Any, name: str, broken: Callable[..., Any], noticed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This shows that the invariant checks can fail."""
-    monkeypatch.setattr(where, name, broken)
-    with pytest.raises(AssertionError, match=noticed):
-        await _until_it_fails()
+    """This shows that the invariant checks can fail, in a run that passes with the rule intact."""
+    with monkeypatch.context() as patch:
+        patch.setattr(where, name, broken)
+        run = await _first_failing_run()
+        with pytest.raises(AssertionError, match=noticed):
+            await run()
+    await run()
 
 
-async def _until_it_fails() -> None:
-    for script in scenarios.LAGGARDS:
-        await scenarios.interrupted(script, 0, [])
-    for seed in range(1, 400):
-        await scenarios.RandomRun(seed).run()
+async def _first_failing_run():
+    scripted = (partial(scenarios.interrupted, script, 0, []) for script in scenarios.LAGGARDS)
+    for run in (*scripted, *(scenarios.RandomRun(seed).run for seed in range(1, 400))):
+        try:
+            await run()
+        except AssertionError:
+            return run
+    pytest.fail("no run detects the broken rule")

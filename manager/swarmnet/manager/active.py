@@ -378,7 +378,9 @@ class ActiveManager:
             return Reading(refused=dict(self.refused), lag=self._lag)
         others = {each: raft.reachable(each) for each in raft.members if each != self.node_id}
         raft_reading = RaftReading(await raft.status(), await raft.sizes(), raft.metrics, others)
-        swarm = await read_swarm(self.store.state, self._dispatcher.acks.waiting_for)
+        # A follower has no acknowledgements, and would count every holder.
+        waiting_for = self._dispatcher.acks.waiting_for if self.leads() else lambda scope_id: ()
+        swarm = await read_swarm(self.store.state, waiting_for)
         return Reading(raft_reading, dict(self.refused), lag=self._lag, swarm=swarm)
 
     async def wait_until_leading(self, timeout_s: float) -> None:

@@ -29,6 +29,8 @@ class AwaitSilence(Action):
             cut = f"partition {host} {','.join(setup.manager_hosts)} both"
             yield dice.pick([cut, cut, f"pause {host} worker", f"kill {host} worker", f"power-off {host}"])
         yield f"{self.verb} {','.join(hosts)}"
+        if setup.esp and len(hosts) == 1 and dice.chance(0.3):
+            yield from ("key rotate --detach", "wait 3", f"{self.verb} {hosts[0]}")
         yield from (f"job finish {each}" for each in model.running_jobs() if dice.chance(0.7))
 
     def expect(self, model: Model, hosts: str) -> None:
@@ -41,10 +43,10 @@ class AwaitSilence(Action):
             require(model.setup.isolates_manager(silent) and not any(each.daemon for each in model.faults))
 
     def perform(self, swarm: Swarm, hosts: str) -> dict[str, int]:
-        from tests.explore.driver import absences
+        from tests.explore.driver import absences, down_holders
 
         absences.await_silence(swarm, set(hosts.split(",")))
-        return {"silences judged": 1}
+        return {"silences judged": 1} | down_holders.check_reports(swarm)
 
 
 def _silenced(model: Model, fault: Fault) -> set[str]:

@@ -60,6 +60,8 @@ class Swarm:
         """The state before the action that is being performed."""
         self.placement = Placement()
         """The placement at the last check."""
+        self.shared_epochs: dict[str, int] = {}
+        """The epoch that all holders of a scope had at the last check, if it was not rotating."""
         self.program = Path(__file__).with_name("server.py").read_text()
         self.server = ["/usr/bin/python3", "-ISc", self.program, *map(str, TARGET_PORTS)]
         self.journal = Journal(lab.run_dir(OUTSIDE) / "journal")

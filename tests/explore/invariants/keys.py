@@ -133,6 +133,19 @@ def only_members_hold_keys(evidence: Evidence) -> Iterator[str]:
     yield from evidence.lasting(lambda: list(wrong()), _DELAY_S)
 
 
+def returned_nodes_have_the_keys(evidence: Evidence) -> Iterator[str]:
+    """Once the faults have ended, no node counts as down or as having missed a key."""
+
+    def behind() -> Iterator[str]:
+        views = keys(evidence.swarm)
+        evidence.swarm.shared_epochs = {e.scope.meta.id: epochs(e)[0] for e in views if len(epochs(e)) == 1}
+        for view in views:
+            if view.down or any(each.missed_by for each in view.scope.epochs):
+                yield f"a node still lacks the key of {view.name}: {view}"
+
+    yield from evidence.lasting(lambda: list(behind()), _DELAY_S)
+
+
 def kernels_have_only_live_keys(evidence: Evidence) -> Iterator[str]:
     """Each SA has a key of its own, of a live epoch of one of its host's networks (docs/wire-formats.md)."""
     swarm = evidence.swarm

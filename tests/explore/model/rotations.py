@@ -76,3 +76,13 @@ def explains(round_: Round, scope: str, reason: str) -> bool:
     if reason == "node down":
         return bool(round_.marked_down or changes.evicted or changes.rebooted)
     return bool(changes.evicted) or any(each.kind in (Kind.FLUSHED, Kind.OFF) for each in round_.faults)
+
+
+def possible_standings(*, had_key: bool, key_is_newer: bool) -> set[str]:
+    """Return how a down node may be reported, given whether the current key predates or follows its silence.
+
+    If neither is known, the node may have fallen silent before or after its step of the rotation.
+    """
+    if had_key:
+        return {"keeping"}
+    return {"cut off"} if key_is_newer else {"keeping", "cut off"}

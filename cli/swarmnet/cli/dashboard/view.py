@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final, Literal, TypedDict
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -26,7 +27,7 @@ from swarmnet.cli.dashboard.tunnels import Mesh, meshes
 from swarmnet.cli.doctor import swarm_health
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.limits import ROTATION_DEADLINE_S
-from swarmnet.core.network.keys.rotation import number_of
+from swarmnet.core.network.keys.rotation import number_of, skips_at
 from swarmnet.core.orchestrator.task_display import shown_state
 from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.text.timestamps import seconds
@@ -165,11 +166,13 @@ def view(snapshot: Snapshot, gauges: Gauges, restarts: Restarts, now_s: float) -
 def _remarks(snapshot: Snapshot, now_s: float) -> list[Remark]:
     swarm = snapshot.swarm
     known = swarm.nodes or (swarm.raft.node_id and not swarm.raft.leader_id)
-    findings = list(swarm_health.findings(swarm, now_s)) if known else []
-    if all(
-        now_s - seconds(key.scope.phase_started_at) < _WAIT_GRACE_S for key in swarm.keys if key.waiting_for
-    ):
-        findings = [each for each in findings if each.subject != "keys"]
+    # Every rotation waits for a moment, which is not worth a remark.
+    keys = [
+        key if now_s - seconds(key.scope.phase_started_at) >= _WAIT_GRACE_S else _without_wait(key)
+        for key in swarm.keys
+    ]
+    found = swarm_health.findings(replace(swarm, keys=keys), now_s) if known else ()
+    findings = [each for each in found if each.subject != "keys" or each.state != "ok"]
     if snapshot.health is not None:
         findings += swarm_health.host_findings(snapshot.health)
     errors = {each.message: each.hint for each in snapshot.errors}
@@ -177,6 +180,13 @@ def _remarks(snapshot: Snapshot, now_s: float) -> list[Remark]:
         *(Remark(subject="dashboard", state="problem", message=m, fix=hint) for m, hint in errors.items()),
         *(Remark(subject=f.subject, state=f.state, message=f.message, fix=f.fix) for f in findings),
     ]
+
+
+def _without_wait(key: control.KeyView) -> control.KeyView:
+    changed = control.KeyView()
+    changed.CopyFrom(key)
+    changed.ClearField("waiting_for")
+    return changed
 
 
 def _nodes(snapshot: Snapshot) -> list[Node]:
@@ -290,7 +300,7 @@ def _rotation(key: control.KeyView, names: Mapping[str, str], deadline_s: float)
         "reason": scope.reason,
         "due_at": seconds(scope.due_at),
         "started_at": started_s,
-        "fenced_at": started_s + deadline_s if waits else 0,
+        "fenced_at": skips_at(scope, deadline_s) if waits else 0,
         "holders": len(key.entitled),
         "waiting_for": sorted(names.get(id_, id_) for id_ in key.waiting_for),
     }

@@ -16,7 +16,7 @@ from swarmnet.cli.doctor import quorum
 from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding, make_finding
 from swarmnet.cli.output.durations import human_duration, until
-from swarmnet.cli.output.key_warnings import describe_skipped
+from swarmnet.cli.output.key_warnings import describe_down, describe_skipped
 from swarmnet.cli.output.printing import pluralize
 from swarmnet.core import abilities
 from swarmnet.core.abilities import Ability
@@ -309,14 +309,22 @@ def _unfinished_encryption(swarm: Swarm) -> Iterator[Finding]:
 
 def _keys(swarm: Swarm, now_s: float) -> Finding:
     hostnames = {each.node.meta.id: each.node.hostname for each in swarm.nodes}
+    down = list(describe_down(swarm.keys))
     if skipped := list(describe_skipped(swarm.keys, hostnames)):
-        more = f"; `swarmnet key ls` shows {len(skipped) - 1} more" if skipped[1:] else ""
         fix = "Correct the cause, or run `swarmnet doctor` on that host. It then gets the key automatically."
-        return Finding("keys", skipped[0] + more, "problem", fix)
+        return Finding("keys", _first_of([*skipped, *down]), "problem", fix)
     rotating = [each for each in swarm.keys if each.scope.phase != types.ROTATION_PHASE_STABLE]
     timed = [each.scope.due_at for each in swarm.keys if each.scope.due_at.seconds]
+    late = sorted({swarm.hostname(node) for each in rotating for node in each.waiting_for})
+    if down:
+        is_cut_off = any(each.cut_off for view in swarm.keys if view.encrypts_traffic for each in view.down)
+        waits = f"; a rotation is waiting for {first_few(late)}" if late else ""
+        fix = (
+            "Start or reconnect that worker, which then gets the current key. Without it, its tasks are "
+            "unreachable on that network. If it is permanently lost, remove it with `swarmnet node rm`."
+        )
+        return Finding("keys", _first_of(down) + waits, "problem" if is_cut_off else "warning", fix)
     if rotating:
-        late = sorted({swarm.hostname(node) for each in rotating for node in each.waiting_for})
         message = f"{len(rotating)} of {len(swarm.keys)} are being rotated"
         wrong = f"{message}, waiting for {', '.join(late)}" if late else ""
         fix = "Wait, or check `swarmnet key ls`. At its deadline, a rotation continues without them."
@@ -324,6 +332,11 @@ def _keys(swarm: Swarm, now_s: float) -> Finding:
     first = min(timed, key=seconds, default=None)
     next_ = f", next rotation {until(first, now_s)}" if first is not None else ""
     return Finding("keys", f"{pluralize(len(swarm.keys), 'scope')}, each with one key{next_}")
+
+
+def _first_of(key_warnings: Sequence[str]) -> str:
+    first, *more = key_warnings
+    return f"{first}; `swarmnet key ls` shows {len(more)} more" if more else first
 
 
 def _services(swarm: Swarm) -> Finding:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
@@ -22,7 +24,7 @@ from swarmnet.manager.control.slot_data import left_on
 from swarmnet.manager.identity import current_caller
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.keymanager import rekey_without
-from swarmnet.manager.network.removal_warnings import plaintext_warnings
+from swarmnet.manager.network.removal_warnings import plaintext_warnings, unaware_peer_warnings
 from swarmnet.manager.specs import lookup
 
 
@@ -87,15 +89,17 @@ class NodeHandlers(HandlerGroup):
                     node.unconfirmed = False
                     set_node_message(node, STRANDED_MESSAGE if node.stranded else "")
                 _update_forced_drain(transaction, node, force=request.force)
-            if request.HasField("role"):
-                self._request_role(transaction, node, request)
+            demoted = self._request_role(transaction, node, request) if request.HasField("role") else None
             for key in request.remove_labels:
                 node.labels.pop(key, None)
             node.labels.update(request.labels)
             self._apply_trust_decisions(transaction, node, request)
             transaction.put(node)
+            warnings.clear()
             if request.availability == types.AVAILABILITY_DRAIN or (request.role and is_being_promoted(node)):
-                warnings[:] = drain_warnings(transaction, node)
+                warnings.extend(drain_warnings(transaction, node))
+            if request.force or demoted is not None:
+                warnings.extend(self._unaware_peers(demoted or node))
             return node
 
         view = self._node_view(await self._commit_change(decide, call))
@@ -121,16 +125,21 @@ class NodeHandlers(HandlerGroup):
             if removed.role == types.ROLE_MANAGER:
                 replace_endpoint_key(transaction, seconds(self._store.now()))
             transaction.remove(removed)
-            is_connected = removed.state == types.NODE_STATE_READY and self._context.has_reported(
-                node.meta.id
-            )
             warnings = plaintext_warnings(
-                self._store.state, removed, self._context.may_have, is_connected=is_connected
+                self._store.state, removed, self._context.may_have, is_connected=self._is_connected(removed)
             )
             about_data = removal_warnings(Transaction(self._store.state), removed)
-            return control.RemoveNodeResponse(id=removed.meta.id, warnings=[*warnings, *about_data])
+            return control.RemoveNodeResponse(
+                id=removed.meta.id, warnings=[*warnings, *self._unaware_peers(removed), *about_data]
+            )
 
         return await self._store.transact(decide)
+
+    def _is_connected(self, node: types.Node) -> bool:
+        return node.state == types.NODE_STATE_READY and self._context.has_reported(node.meta.id)
+
+    def _unaware_peers(self, node: types.Node) -> Iterator[str]:
+        return unaware_peer_warnings(self._store.state, node, self._context.may_have, self._is_connected)
 
     async def ReportHostWorker(
         self, request: control.ReportHostWorkerRequest, context: object
@@ -166,8 +175,11 @@ class NodeHandlers(HandlerGroup):
 
     def _request_role(
         self, transaction: Transaction, node: types.Node, request: control.UpdateNodeRequest
-    ) -> None:
-        """Set the desired role of the node being edited, or of its manager if the request names both."""
+    ) -> types.Node | None:
+        """Set the desired role of the node being edited, or of its manager if the request names both.
+
+        Return the manager that the request demotes, if any.
+        """
         manager = transaction.peek(types.Node, node.host_manager_id)
         if manager is not None and is_host_name(request.ref, node, manager):
             node = transaction.edit(manager)
@@ -175,6 +187,7 @@ class NodeHandlers(HandlerGroup):
             self._check_role_change(transaction, node)
             node.desired_role = request.role
             transaction.put(node)
+        return node if node.role == types.ROLE_MANAGER != request.role else None
 
     def _check_role_change(self, transaction: Transaction, node: types.Node) -> None:
         """Raise FailedPrecondition unless the node's desired role can be switched to the other role."""

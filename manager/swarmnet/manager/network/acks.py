@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from itertools import islice
 from typing import Final, TypeVar
@@ -16,6 +16,7 @@ from swarmnet.core.network.entitlement import holders
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES
 from swarmnet.core.network.keys.rotation import Ack
+from swarmnet.core.network.keys.standing import standing
 from swarmnet.core.store.state import State
 from swarmnet.manager.network.inventories import Inventories
 from swarmnet.manager.slices import SLICE_S
@@ -176,12 +177,13 @@ class Acknowledgements:
             self._decisive[scope_id] = decisive
 
     def waiting_for(self, scope_id: str) -> tuple[str, ...]:
-        """Return the ids of the holders that are up and have not acknowledged the current rotation step."""
+        """Return the ids of the holders whose acknowledgement the current rotation step waits for."""
         scope = self._state.get(types.KeyScope, scope_id)
         if scope is None or scope.phase == rotation.STABLE:
             return ()
-        waited_on = up(holders(self._state, scope_id))
-        return tuple(sorted(rotation.waiting_for(scope, waited_on, self.of(scope_id))))
+        deadline_s, reports = rotation.terms_of(self._state.cluster()).deadline_s, self.of(scope_id)
+        awaited = standing(scope, holders(self._state, scope_id), deadline_s).awaited(reports)
+        return tuple(sorted(rotation.waiting_for(scope, awaited, reports)))
 
     def _mark_changed(self, scope_id: str, node_id: str, latest: Ack = _NO_ACK) -> None:
         is_request = latest.exhausted or latest.retired
@@ -195,13 +197,3 @@ class Acknowledgements:
         if not reports:
             del self._reports[scope_id]
         self._mark_changed(scope_id, node_id)
-
-
-def up(nodes: Iterable[types.Node]) -> frozenset[str]:
-    """Return the ids of the nodes that key rotations wait for (see `is_up`)."""
-    return frozenset(each.meta.id for each in nodes if is_up(each))
-
-
-def is_up(node: types.Node) -> bool:
-    """Report whether key rotations wait for the node: it is not down, and knows a manager's address."""
-    return node.state != types.NODE_STATE_DOWN and not node.stranded

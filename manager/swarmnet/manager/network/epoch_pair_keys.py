@@ -23,8 +23,9 @@ from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.epoch_pair_keys import decode, encode
 from swarmnet.core.network.keys.pair_key import check_public
+from swarmnet.core.network.keys.standing import is_up
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.network.acks import Acknowledgements, is_up
+from swarmnet.manager.network.acks import Acknowledgements
 
 _REPLACE_INTERVAL_S: Final = 1.0
 """A published key is replaced at most this often for one holder, because each peer then rebuilds its SAs."""

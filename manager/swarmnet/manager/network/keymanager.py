@@ -15,24 +15,25 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.identity.node_status import absence_of
-from swarmnet.core.limits import (
-    EPOCH_SECRET_BYTES,
-    HEARTBEAT_PERIOD_S,
-    KEY_ROTATION_PERIOD_S,
-    RETIRE_GRACE_S,
-    ROTATION_DEADLINE_S,
-)
+from swarmnet.core.limits import EPOCH_SECRET_BYTES
 from swarmnet.core.network.entitlement import holders, may_gossip, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys import rotation, rotation_budget
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.network.keys.rotation import ScopeTimers, Terms
+from swarmnet.core.network.keys.rotation import ScopeTimers, Terms, terms_of
+from swarmnet.core.network.keys.standing import (
+    is_up,
+    may_recover,
+    record_missed,
+    standing,
+    up,
+    without_recovered,
+)
 from swarmnet.core.store.state import Event, Transaction
-from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.compat.derivations import set_derivation
 from swarmnet.manager.loops.loop import BATCH_BYTES, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
-from swarmnet.manager.network.acks import Acknowledgements, is_up, up
+from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.epoch_pair_keys import (
     Publisher,
     boot_key_users,
@@ -51,8 +52,6 @@ _EXAMINED_PER_PASS: Final = 50
 """The most scopes that one pass examines, for the same reason."""
 _REQUESTS_PER_COMMAND: Final = 500
 """The most rotations that one command requests. If a node holds more scopes, all scopes rotate in batches."""
-_CALM_HEARTBEATS: Final = 2
-"""Workers that fall silent together are marked down up to one heartbeat period apart."""
 
 
 def create_scope(transaction: Transaction, scope_id: str, now: float, period_s: float) -> None:
@@ -65,6 +64,7 @@ def create_scope(transaction: Transaction, scope_id: str, now: float, period_s: 
 def replace_keys(transaction: Transaction, scope: types.KeyScope, now: float, period_s: float) -> None:
     """Replace all of a scope's key epochs with one new epoch immediately, skipping the rotation steps."""
     fresh = rotation.fresh_epoch(scope, now, period_s)
+    fresh.epochs[0].missed_by[:] = sorted(each.index for each in holders(transaction, scope.meta.id))
     _put_scope(transaction, fresh, create=fresh.epochs[0].number, before=scope)
 
 
@@ -143,10 +143,10 @@ def _deferred_for(transaction: Transaction, node: types.Node) -> list[str]:
 
 def _spared(transaction: Transaction, scope: types.KeyScope) -> frozenset[str]:
     """Return the down holders that a network's rotation waits for, so that their tasks keep serving."""
-    if scope.meta.id == GOSSIP_SCOPE or not rotation.is_routine(scope):
+    if scope.phase == rotation.STABLE:
         return frozenset()
-    nodes = holders(transaction, scope.meta.id)
-    return frozenset([each.meta.id for each in nodes if each.state == types.NODE_STATE_DOWN])
+    deadline_s = terms_of(next(iter(transaction.scan(types.Cluster)), None)).deadline_s
+    return standing(scope, holders(transaction, scope.meta.id), deadline_s).spared
 
 
 def _put_request(transaction: Transaction, scope: types.KeyScope) -> None:
@@ -223,13 +223,6 @@ def _rekey_some(transaction: Transaction) -> None:
     transaction.put(cluster)
 
 
-def terms_of(cluster: types.Cluster) -> Terms:
-    period_s = seconds(cluster.key_rotation_period) or KEY_ROTATION_PERIOD_S
-    deadline_s = seconds(cluster.rotation_deadline) or ROTATION_DEADLINE_S
-    calm_s = _CALM_HEARTBEATS * (seconds(cluster.heartbeat_period) or HEARTBEAT_PERIOD_S)
-    return Terms(period_s, deadline_s, seconds(cluster.retire_grace) or RETIRE_GRACE_S, calm_s)
-
-
 class KeyManager:
     """The control loop that rotates the gossip and network keys. Its work queue holds key scope ids."""
 
@@ -280,26 +273,25 @@ class KeyManager:
         if isinstance(stepped, types.Network):
             batch.add(stepped)
         while (scope := transaction.peek(types.KeyScope, scope_id)) is not None:
-            timers, has_silent = self._timers.of(scope), any(map(_is_silent, nodes))
-            spared = _spared(transaction, scope) if has_silent else frozenset()
-            is_urgent = spared and any(ack.exhausted for ack in reports.values())
+            if (recovered := without_recovered(scope, nodes, reports)) is not None:
+                transaction.put(recovered)
+                batch.add(recovered)
+                taken += 1
+                continue
+            stand, timers = standing(scope, nodes, terms.deadline_s), self._timers.of(scope)
             step = rotation.advance(
-                scope,
-                waited_on if is_urgent else waited_on | spared,
-                reports,
-                now,
-                terms,
-                timers=timers,
-                has_silent=has_silent,
+                scope, stand.awaited(reports), reports, now, terms, timers=timers, has_silent=stand.defers
             )
             if step.scope is None:
                 is_idle = scope.phase == rotation.STABLE and not scope.again_reason
-                users = boot_key_users(transaction, scope, nodes) if is_idle else set()
-                if users and can_replace_boot_keys(scope, nodes, users, self._acks):
+                served = [e for e in nodes if e.meta.id not in stand.cut_off] if stand.cut_off else nodes
+                users = boot_key_users(transaction, scope, served) if is_idle else set()
+                if users and can_replace_boot_keys(scope, served, users, self._acks):
                     request_limited_rotation(transaction, (scope_id,), "forward secrecy", now)
                     taken += 1
                     continue
-                self._acks.expect(scope_id, step.decisive if stepped == math.inf and not users else None)
+                each_counts = stepped != math.inf or users or may_recover(scope, nodes)
+                self._acks.expect(scope_id, None if each_counts else step.decisive)
                 if not taken:
                     self._timers.note(scope, step.timers)
                 if (held := transaction.peek(store.ScopeSecrets, scope_id)) is not before:
@@ -311,6 +303,7 @@ class KeyManager:
                 log.warning(
                     "worker caused a rotation", node=step.cause, scope=scope_id, reason=step.scope.reason
                 )
+            record_missed(step.scope, nodes, reports)
             _put_scope(transaction, step.scope, step.create, spares=self._acks.pair_keys.spares(scope_id))
             batch.add(step.scope)
             taken += 1

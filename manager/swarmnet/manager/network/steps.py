@@ -19,9 +19,10 @@ from swarmnet.core.network.encrypting import Stage, needs_esp, progress_word, st
 from swarmnet.core.network.entitlement import View, holders
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.rotation import RETIRE, STABLE
+from swarmnet.core.network.keys.standing import is_up
 from swarmnet.core.network.mtu import fitting_mtus, smallest_mtu
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.manager.network.acks import Acknowledgements, is_up
+from swarmnet.manager.network.acks import Acknowledgements
 
 log = structlog.get_logger()
 

@@ -26,6 +26,7 @@ from swarmnet.core.identity.listed_keys import mark_keys_stale
 from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.encrypting import needs_esp
+from swarmnet.core.network.keys.rotation import terms_of
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes
@@ -42,7 +43,7 @@ from swarmnet.manager.cluster.stranded_workers import strand_workers
 from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.inventories import forget_last_networks
-from swarmnet.manager.network.keymanager import replace_keys, terms_of
+from swarmnet.manager.network.keymanager import replace_keys
 from swarmnet.manager.raft import entries
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage import directory

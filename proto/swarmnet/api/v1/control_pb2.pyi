@@ -796,7 +796,7 @@ class NodeView(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """only from UpdateNode: what a drain or promotion means for data. Since 0.7.0"""
+        """only from UpdateNode: what a drain or role change means for data and keys. Since 0.7.0"""
 
     def __init__(
         self_,  # pyright: ignore[reportSelfClsParameterName]
@@ -968,7 +968,7 @@ class RemoveNodeResponse(_message.Message):
     id: _builtins.str
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """its tasks may still send plaintext, and how to stop them. Since 0.6.0"""
+        """about plaintext, data, and peers that cannot learn of the removal. Since 0.6.0"""
 
     def __init__(
         self,
@@ -2962,8 +2962,12 @@ class KeyView(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     ENTITLED_FIELD_NUMBER: _builtins.int
     WAITING_FOR_FIELD_NUMBER: _builtins.int
+    DOWN_FIELD_NUMBER: _builtins.int
+    ENCRYPTS_TRAFFIC_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """"gossip" or the network's name"""
+    encrypts_traffic: _builtins.bool
+    """the key protects tasks' traffic, and not only gossip. Since 0.7.0"""
     @_builtins.property
     def scope(self) -> _types_pb2.KeyScope: ...
     @_builtins.property
@@ -2972,7 +2976,11 @@ class KeyView(_message.Message):
 
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """IDs of the nodes that have not acknowledged the current rotation step"""
+        """IDs of the nodes whose acknowledgement the current rotation step waits for; since 0.7.0, also down ones"""
+
+    @_builtins.property
+    def down(self) -> _containers.RepeatedCompositeFieldContainer[Global___DownHolder]:
+        """Since 0.7.0"""
 
     def __init__(
         self,
@@ -2981,14 +2989,52 @@ class KeyView(_message.Message):
         name: _builtins.str = ...,
         entitled: _abc.Iterable[_builtins.str] | None = ...,
         waiting_for: _abc.Iterable[_builtins.str] | None = ...,
+        down: _abc.Iterable[Global___DownHolder] | None = ...,
+        encrypts_traffic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entitled", b"entitled", "name", b"name", "scope", b"scope", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["down", b"down", "encrypts_traffic", b"encrypts_traffic", "entitled", b"entitled", "name", b"name", "scope", b"scope", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___KeyView: _TypeAlias = KeyView  # noqa: Y015
+
+@_typing.final
+class DownHolder(_message.Message):
+    """a holder of a scope's key that is down, or knows no manager's address"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    CUT_OFF_FIELD_NUMBER: _builtins.int
+    KEEPS_UNTIL_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    hostname: _builtins.str
+    cut_off: _builtins.bool
+    """a rotation continued without it; it gets the key when it returns"""
+    @_builtins.property
+    def keeps_until(self) -> _timestamp_pb2.Timestamp:
+        """Unless `cut_off`: when a rotation is expected to continue without it. Unset if a rotation that does not wait
+        for it is requested or in progress.
+        """
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        hostname: _builtins.str = ...,
+        cut_off: _builtins.bool = ...,
+        keeps_until: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["keeps_until", b"keeps_until"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cut_off", b"cut_off", "hostname", b"hostname", "keeps_until", b"keeps_until", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DownHolder: _TypeAlias = DownHolder  # noqa: Y015
 
 @_typing.final
 class ListKeysResponse(_message.Message):

@@ -3746,6 +3746,7 @@ class Epoch(_message.Message):
     DERIVATION_FIELD_NUMBER: _builtins.int
     UNPAIRED_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
+    MISSED_BY_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     role: Global___EpochRole.ValueType
     derivation: Global___KeyDerivation.ValueType
@@ -3762,6 +3763,12 @@ class Epoch(_message.Message):
     def skipped(self) -> _containers.RepeatedCompositeFieldContainer[Global___SkippedNodes]:
         """holders that the rotation to this epoch continued without; each is removed once it has caught up afterwards"""
 
+    @_builtins.property
+    def missed_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The indices of the holders, up or down, that had not acknowledged this epoch when it came into use. Each is
+        removed once it sends with the current epoch. KeyView.down interprets this. Since 0.7.0.
+        """
+
     def __init__(
         self,
         *,
@@ -3771,10 +3778,11 @@ class Epoch(_message.Message):
         derivation: Global___KeyDerivation.ValueType = ...,
         unpaired: _abc.Iterable[_builtins.str] | None = ...,
         skipped: _abc.Iterable[Global___SkippedNodes] | None = ...,
+        missed_by: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "derivation", b"derivation", "number", b"number", "role", b"role", "skipped", b"skipped", "unpaired", b"unpaired"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "derivation", b"derivation", "missed_by", b"missed_by", "number", b"number", "role", b"role", "skipped", b"skipped", "unpaired", b"unpaired"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,12 @@ from swarmnet.core.text.timestamps import stamp
 IDS = {"w1": "a" * 25, "w2": "b" * 25}
 
 
+def manager(host):
+    fake = host.manager()
+    fake.answers["ListKeys"] = [control.ListKeysResponse()]
+    return fake
+
+
 def end(spi: int, packets: int, **counts: int) -> encryption.TunnelEnd:
     return encryption.TunnelEnd(
         spi=spi, packets=packets, bytes=packets * 100, added_at=stamp(1_700_000_000), **counts
@@ -48,7 +54,7 @@ def answer() -> control.GetEncryptionResponse:
 def test_status_summarizes_per_node_on_a_terminal_with_many_tunnels(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fake = host.manager()
+    fake = manager(host)
     network = encryption.NetworkEncryption(tunnels=[encryption.Tunnel()] * 10_001)
     node = encryption.NodeEncryption(hostname="w1", networks=[network])
     fake.answers["GetEncryption"] = [control.GetEncryptionResponse(nodes=[node])]
@@ -65,7 +71,7 @@ def test_status_summarizes_per_node_on_a_terminal_with_many_tunnels(
 def test_status_lists_tunnels_on_a_terminal_with_few_tunnels(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fake = host.manager()
+    fake = manager(host)
     fake.answers["GetEncryption"] = [answer()]
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert host.swarmnet("encryption", "status").out.startswith("NETWORK")
@@ -73,7 +79,7 @@ def test_status_lists_tunnels_on_a_terminal_with_few_tunnels(
 
 
 def test_status_has_a_line_for_each_tunnel(host: Host) -> None:
-    fake = host.manager()
+    fake = manager(host)
     fake.answers["GetEncryption"] = [answer()]
     result = host.swarmnet("encryption", "status", "net")
     first, current, following, dropped = (line.split() for line in result.out.splitlines())
@@ -89,7 +95,7 @@ def test_status_has_a_line_for_each_tunnel(host: Host) -> None:
 
 
 def test_status_per_node_sums_up(host: Host) -> None:
-    host.manager().answers["GetEncryption"] = [answer()]
+    manager(host).answers["GetEncryption"] = [answer()]
     result = host.swarmnet(
         *("encryption", "status", "--per-node", "--format"),
         "{{.Node}} {{.Guarded}} {{.Firewall}} {{.Tunnels}} {{.DroppedPlaintext}} {{.Replayed}} {{.Error}}",
@@ -113,7 +119,7 @@ def verified(
 
 
 def test_verify_passes_for_both_directions(host: Host) -> None:
-    host.manager().answers["VerifyEncryption"] = [verified(probes("w2"), probes("w1"))]
+    manager(host).answers["VerifyEncryption"] = [verified(probes("w2"), probes("w1"))]
     result = host.swarmnet("encryption", "verify", "net")
     assert [line.split() for line in result.out.splitlines()[1:]] == [
         ["w1", "w2", "10", "10", "10", "10", "10", "0", "encrypted"],
@@ -141,14 +147,14 @@ def test_verify_reports_the_failure_of_each_direction(
     host: Host, first: dict[str, int], second: dict[str, int], verdicts: list[str]
 ) -> None:
     answered = verified(probes("w2", **first), probes("w1", **second))
-    host.manager().answers["VerifyEncryption"] = [answered]
+    manager(host).answers["VerifyEncryption"] = [answered]
     result = host.swarmnet("encryption", "verify", "--format", "{{.Verdict}}", "net")
     assert (result.out.splitlines(), result.status) == (verdicts, 1)
 
 
 def test_packets_decrypted_before_the_capture_are_not_plaintext(host: Host) -> None:
     answered = verified(probes("w2"), probes("w1", seen_in=0, plaintext_in=10))
-    host.manager().answers["VerifyEncryption"] = [answered]
+    manager(host).answers["VerifyEncryption"] = [answered]
     result = host.swarmnet("encryption", "verify", "--format", "{{.Plaintext}} {{.Verdict}}", "net")
     assert (result.out, result.status) == ("0 encrypted\n0 encrypted\n", 0)
     assert result.err.startswith("w2 decrypts before the capture")
@@ -157,14 +163,14 @@ def test_packets_decrypted_before_the_capture_are_not_plaintext(host: Host) -> N
 def test_verify_fails_while_another_host_sends_plaintext(host: Host) -> None:
     answered = verified(probes("w2"), probes("w1"))
     answered.nodes[0].plaintext_senders["192.0.2.3"] = 4
-    host.manager().answers["VerifyEncryption"] = [answered]
+    manager(host).answers["VerifyEncryption"] = [answered]
     result = host.swarmnet("encryption", "verify", "net")
     assert "192.0.2.3 w1 0 0 0 0 0 4 IN CLEAR" in " ".join(result.out.split())
     assert (result.status, "To stop its tasks" in result.err) == (1, True)
 
 
 def test_verify_fails_if_a_node_does_not_respond(host: Host) -> None:
-    host.manager().answers["VerifyEncryption"] = [verified(probes("w2"), None)]
+    manager(host).answers["VerifyEncryption"] = [verified(probes("w2"), None)]
     result = host.swarmnet("encryption", "verify", "--format", "{{.Verdict}}", "net")
     assert (result.out, result.status) == ("unknown\n", 1)
     assert result.err == "w2 did not respond: it has no session\n"

@@ -131,17 +131,25 @@ def test_tunnels_are_broken_without_policies_and_unknown_without_a_response() ->
     }
 
 
+@pytest.mark.parametrize(("cut_off", "state"), [(False, "warning"), (True, "problem")])
+def test_down_holder_is_remarked_although_no_rotation_waits(cut_off, state):
+    swarm = snapshot(3)
+    swarm.swarm.keys[1].encrypts_traffic = True
+    swarm.swarm.keys[1].down.add(hostname="w2", cut_off=cut_off)
+    assert [each["state"] for each in shown(swarm)["remarks"] if "w2 is down" in each["message"]] == [state]
+
+
 def test_rotation_shows_its_phase_pending_nodes_and_deadline() -> None:
     swarm = snapshot(3)
     key = swarm.swarm.keys[1]
     key.scope.phase, key.scope.reason = types.ROTATION_PHASE_PREPARE, "requested"
-    key.scope.epochs.add(number=EPOCH + 1, role=types.EPOCH_ROLE_NEXT)
+    key.scope.epochs.add(number=EPOCH + 1, role=types.EPOCH_ROLE_NEXT, created_at=stamp(NOW_S - 70))
     key.waiting_for.extend(["w3-id", "w2-id"])
     swarm.swarm.cluster.rotation_deadline.FromSeconds(120)
     dashboard = shown(swarm)
     first = dashboard["rotations"][0]
     assert (first["name"], first["phase"], first["epoch"], first["coming"]) == ("backend", "prepare", 7, 8)
-    assert (first["waiting_for"], first["fenced_at"]) == (["w2", "w3"], NOW_S - 60 + 120)
+    assert (first["waiting_for"], first["fenced_at"]) == (["w2", "w3"], NOW_S - 70 + 120)
     assert {each["phase"] for each in dashboard["rotations"][1:]} == {"stable"}
     assert dashboard["meshes"][0]["state"] == "changing"
     assert any("waiting for w2, w3" in each["message"] for each in dashboard["remarks"])

@@ -37,6 +37,7 @@ from swarmnet.core.limits import RETIRE_GRACE_S
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.rotation import terms_of
 from swarmnet.core.orchestrator.task_reasons import NetworkHint
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
@@ -45,7 +46,7 @@ from swarmnet.manager.control import networks
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
 from swarmnet.manager.network.acks import Acknowledgements
-from swarmnet.manager.network.keymanager import KeyManager, terms_of
+from swarmnet.manager.network.keymanager import KeyManager
 from swarmnet.manager.store import Store
 
 

@@ -10,12 +10,12 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import Hello
+from swarmnet.core.network.keys.standing import up
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.dispatcher.liveness import FIND_LEADER_S, STORM_RECONNECTS, STORM_S_PER_WORKER, Liveness
 from swarmnet.manager.dispatcher.registration import register
-from swarmnet.manager.network.acks import up
 
 READY, UNKNOWN, DOWN = types.NODE_STATE_READY, types.NODE_STATE_UNKNOWN, types.NODE_STATE_DOWN
 PERIOD_S, LIMIT_S = 5.0, 15.0

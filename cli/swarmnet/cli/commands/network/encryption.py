@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import click
@@ -11,13 +11,16 @@ import click
 from swarmnet.api.v1 import control_pb2, encryption_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.encrypting import warn_of_plaintext
+from swarmnet.cli.commands.network.key import list_keys
+from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output import error_codes
 from swarmnet.cli.output.durations import ago
+from swarmnet.cli.output.key_warnings import describe_down
 from swarmnet.cli.output.printing import Listing, Row, echo, print_code, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
-from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.stray_plaintext import STOP_TASKS
 from swarmnet.core.network.tunnel_totals import sums_in
@@ -146,6 +149,7 @@ def status(session: Session, networks: tuple[str, ...], per_node: bool, format_:
             echo(f"Plaintext dropped: {', '.join(dropped) or _NONE}")
         _report_unresponsive((each.hostname, each.error) for each in answer.nodes if each.error)
     warn_of_plaintext(session.manager, {each.name for node in answer.nodes for each in node.networks})
+    _warn_of_down(session.manager, networks, "Warning")
 
 
 @encryption.command()
@@ -156,7 +160,7 @@ def verify(session: Session, network: str, format_: str) -> None:
     """Verify that traffic between all nodes of a network is encrypted in both directions.
 
     The nodes send probes to each other, count them in their SAs, and capture them on the underlay. The exit
-    status is 1 unless all pairs pass.
+    status is 1 unless all pairs pass. Nodes that are down are named, but not verified.
 
     \b
     Example:
@@ -167,11 +171,13 @@ def verify(session: Session, network: str, format_: str) -> None:
         answer = session.manager.VerifyEncryption(request)
     except FailedPrecondition:  # one remaining node cannot be verified, but may receive plaintext
         warn_of_plaintext(session.manager, [network])
+        _warn_of_down(session.manager, [network], "Not verified")
         raise
     rows = sorted(_pair_rows(answer), key=lambda row: (row["From"], row["To"]))
     PAIRS.print(rows, format_=format_)
     unresponsive = [(each.hostname, each.error) for each in answer.nodes if each.error]
     _report_unresponsive(unresponsive)
+    _warn_of_down(session.manager, [network], "Not verified")
     for node in answer.nodes:
         if any(map(_decrypted_before_capture, node.peers)):
             echo(
@@ -187,6 +193,23 @@ def verify(session: Session, network: str, format_: str) -> None:
         if (unresponsive or rows) and all(row["Plaintext"] == "0" for row in rows):
             print_code(error_codes.PROBES_MISSED)
         raise SystemExit(1)
+
+
+def _warn_of_down(manager: Manager, refs: Sequence[str], label: str) -> None:
+    """Name the down nodes of the networks with these names or ID prefixes, or of all networks."""
+    try:
+        views = list_keys(manager)
+    except SwarmnetError as error:  # the command's own result stands
+        echo(
+            f"Warning: cannot list the nodes that are down: {error.message}. Run `swarmnet key ls`.", err=True
+        )
+        return
+    prefixes = tuple(set(refs) - {each.name for each in views.values()})
+    chosen = (
+        each for id_, each in views.items() if not refs or each.name in refs or id_.startswith(prefixes)
+    )
+    for line in describe_down(chosen):
+        echo(f"{label}: {line}", err=True)
 
 
 def _report_unresponsive(nodes: Iterator[tuple[str, str]] | list[tuple[str, str]]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 import click
@@ -14,11 +14,12 @@ from swarmnet.cli.commands.progress import follow, newer_of
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import until
-from swarmnet.cli.output.key_warnings import describe_skipped
+from swarmnet.cli.output.key_warnings import describe_down, describe_skipped
 from swarmnet.cli.output.printing import Listing, Row, echo, list_options
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.filters import Filter, Matcher
 from swarmnet.cli.parsing.groups import CommandGroup
+from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.network.keys.skipped_nodes import skipped
 
@@ -34,6 +35,8 @@ KEYS: Final = Listing(
         "Epochs": "EPOCHS",
         "Reason": "REASON",
         "Skipped": "SKIPPED",
+        "KeptBy": "KEPT BY",
+        "CutOff": "CUT OFF",
     },
     shown=("ID", "Name", "Epoch", "Phase", "Nodes", "WaitingFor", "DueAt"),
 )
@@ -63,29 +66,43 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     without a node that misses `swarm update --key-rotation-deadline` or cannot set up the network. A warning
     then gives the cause until the node has the key. Replaceable tasks move to other nodes.
 
+    For a network, NODES omits the nodes that are down. If it is encrypted, a warning says until when they
+    keep the key, or that they are cut off.
+
     \b
     Example:
       swarmnet key ls
     """
     found = filter(Filter(filters, FILTERS), list_keys(session.manager).values())
     ordered = sorted(found, key=lambda view: (view.scope.meta.id != "gossip", view.name))
-    names_nodes = any(view.waiting_for or skipped(view.scope.epochs) for view in ordered)
-    hostnames = _hostnames(session.manager) if names_nodes else {}
+    hostnames = _hostnames(session.manager, ordered)
     KEYS.print([_row(view, hostnames, no_trunc=no_trunc) for view in ordered], format_=format_, quiet=quiet)
     if not (quiet or format_):
-        _warn_of_skipped(ordered, hostnames)
+        _warn_of_left_out(ordered, hostnames)
 
 
-def _warn_of_skipped(views: Iterable[control_pb2.KeyView], hostnames: Mapping[str, str]) -> None:
-    for line in describe_skipped(views, hostnames):
+def _warn_of_left_out(views: Sequence[control_pb2.KeyView], hostnames: Mapping[str, str]) -> None:
+    for line in (*describe_skipped(views, hostnames), *describe_down(views)):
         echo(f"Warning: {line}", err=True)
 
 
-def _hostnames(manager: Manager) -> dict[str, str]:
-    """Return the nodes' hostnames by ID."""
+def _warn_of_rotated(manager: Manager, scope_ids: Collection[str]) -> None:
+    try:
+        views = [view for id_, view in list_keys(manager).items() if id_ in scope_ids]
+        _warn_of_left_out(views, _hostnames(manager, views))
+    except SwarmnetError as error:  # the rotation itself stands
+        echo(
+            f"Warning: cannot list the nodes that miss the key: {error.message}. Run `swarmnet key ls`.",
+            err=True,
+        )
+
+
+def _hostnames(manager: Manager, views: Iterable[control_pb2.KeyView]) -> dict[str, str]:
+    """Return the nodes' hostnames by ID, if the views need any."""
+    if not any(view.waiting_for or skipped(view.scope.epochs) for view in views):
+        return {}
     request = control_pb2.ListNodesRequest()
-    views = manager.ListNodes(request).nodes
-    return {view.node.meta.id: view.node.hostname for view in views}
+    return {view.node.meta.id: view.node.hostname for view in manager.ListNodes(request).nodes}
 
 
 @key.command()
@@ -106,6 +123,8 @@ def rotate(session: Session, network: str, detach: bool) -> None:
     if detach:
         for scope in scopes:
             echo(scope)
+        if any(view.down for view in before.values()):
+            _warn_of_rotated(session.manager, set(scopes))
         return
     rotation = Rotation(scopes, before)
     try:
@@ -113,8 +132,7 @@ def rotate(session: Session, network: str, detach: bool) -> None:
     except KeyboardInterrupt:
         echo("Rotation continuing in background.\nUse `swarmnet key ls` to check progress.", err=True)
         raise
-    if incomplete := rotation.with_skipped_nodes():
-        _warn_of_skipped(incomplete, _hostnames(session.manager))
+    _warn_of_rotated(session.manager, set(scopes))
     echo("verify: Keys rotated")
 
 
@@ -131,6 +149,8 @@ def _row(view: control_pb2.KeyView, hostnames: Mapping[str, str], *, no_trunc: b
         "Epochs": ",".join(str(each.number) for each in scope.epochs),
         "Reason": scope.reason,
         "Skipped": ",".join(sorted(hostnames.get(id_, id_) for id_ in skipped(scope.epochs))),
+        "KeptBy": ",".join(sorted(each.hostname for each in view.down if not each.cut_off)),
+        "CutOff": ",".join(sorted(each.hostname for each in view.down if each.cut_off)),
     }
 
 
@@ -183,14 +203,6 @@ class Rotation:
 
     def done(self) -> bool:
         return all(map(self._rotated, self._before))
-
-    def with_skipped_nodes(self) -> list[control_pb2.KeyView]:
-        """Return the scopes that were rotated without some of their nodes."""
-        return [
-            control_pb2.KeyView(scope=scope, name=self._names.get(id_, id_))
-            for id_, scope in self._scopes.items()
-            if id_ in self._before and skipped(scope.epochs)
-        ]
 
     def lines(self, *, bars: bool) -> list[str]:
         del bars

@@ -19,10 +19,12 @@ waiting near the deadline gets one final wait of fixed length. When that ends, t
 holders report. Those that never acknowledged during it are late, and the remaining steps do not wait for
 them. No step waits for a holder on which the network is absent. Both kinds are listed in the new epoch as
 skipped until they catch up. Only their tasks on that network move, so a fault in one scope harms no other.
+A late holder that has not caught up has no traffic to lose, so the next rotation skips it without a wait.
 
 A holder that is down gets no new epoch, so a rotation without it cuts off the tasks that it keeps. The
 rotation after the retirement of a down node's endpoints is therefore deferred until no holder is silent, or
 until another rotation replaces it. Only a routine rotation waits for a down holder, like for any late one.
+standing.py decides which holders count for both.
 
 The state has wall-clock times, and clocks can be stepped, so a leader uses a monotonic clock (moment.py).
 
@@ -42,8 +44,11 @@ from swarmnet.core.limits import (
     EPOCH_BITS,
     EPOCHS_PER_MILLISECOND,
     EPOCHS_SKIPPED,
+    HEARTBEAT_PERIOD_S,
+    KEY_ROTATION_PERIOD_S,
     MAX_LIVE_EPOCHS,
     RETIRE_GRACE_S,
+    ROTATION_DEADLINE_S,
     SHORT_RETIRE_GRACE_S,
 )
 from swarmnet.core.moment import steady
@@ -88,6 +93,8 @@ MAX_ERROR_CHARS: Final = 300
 _MAX_CAUSES: Final = 10
 _MAX_SKIPPED: Final = 1000
 """The most distinct errors of a step, and nodes of an epoch, to list: the scope must fit into a command."""
+_CALM_HEARTBEATS: Final = 2
+"""Workers that fall silent together are marked down up to one heartbeat period apart."""
 _NO_ACK: Final = Ack()
 """The ack assumed for a holder that has not reported."""
 
@@ -103,6 +110,15 @@ class Terms:
     """The time without a silent holder before a deferred rotation starts. Nodes that fall silent together are
     noticed one after another.
     """
+
+
+def terms_of(cluster: types.Cluster | None) -> Terms:
+    """Return the swarm's timing of key rotations, with defaults for what it does not set."""
+    cluster = cluster or types.Cluster()
+    period_s = seconds(cluster.key_rotation_period) or KEY_ROTATION_PERIOD_S
+    deadline_s = seconds(cluster.rotation_deadline) or ROTATION_DEADLINE_S
+    calm_s = _CALM_HEARTBEATS * (seconds(cluster.heartbeat_period) or HEARTBEAT_PERIOD_S)
+    return Terms(period_s, deadline_s, seconds(cluster.retire_grace) or RETIRE_GRACE_S, calm_s)
 
 
 class FinalWait(NamedTuple):
@@ -237,9 +253,23 @@ def kept_secrets(
 def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack]) -> frozenset[str]:
     """Return the nodes in `up` that have not acknowledged the key rotation step in progress.
 
-    Omit those that were late for an earlier step, that lack the network, or that have already retired all of
-    the scope's epochs and so cannot acknowledge any.
+    Omit those that were late for an earlier step or are still cut off by the previous rotation, that lack the
+    network, or that have already retired all of the scope's epochs and so cannot acknowledge any.
     """
+    waiting = _unacknowledged(scope, up, acks)
+    return waiting - _still_late(scope, waiting, acks)
+
+
+def _still_late(scope: types.KeyScope, up: frozenset[str], acks: Mapping[str, Ack]) -> frozenset[str]:
+    """Return the nodes in `up` that were late for the previous rotation, and lack its key and the next."""
+    if scope.phase != PREPARE:
+        return frozenset()
+    old = scope.epochs[0]
+    late = up.intersection(node for each in old.skipped if each.late for node in each.nodes)
+    return _unacknowledged(scope, (n for n in late if acks.get(n, _NO_ACK).sending != old.number), acks)
+
+
+def _unacknowledged(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack]) -> frozenset[str]:
     if scope.phase == STABLE:
         return frozenset()
     newest = _newest(scope)
@@ -249,6 +279,12 @@ def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack
         waiting = (n for n in up if acks.get(n, _NO_ACK).sending != newest)
     able = (n for n in waiting if (ack := acks.get(n, _NO_ACK)).retired < newest and not ack.absent)
     return frozenset(able).difference(*(each.nodes for each in scope.epochs[-1].skipped if each.late))
+
+
+def skips_at(scope: types.KeyScope, deadline_s: float) -> float:
+    """Return when the step in progress continues without late holders, unless the leader changes."""
+    final_wait_ends = seconds(scope.phase_started_at) + min(FINAL_WAIT_S, deadline_s)
+    return max(seconds(scope.epochs[-1].created_at) + deadline_s, final_wait_ends)
 
 
 def is_routine(scope: types.KeyScope) -> bool:
@@ -295,7 +331,10 @@ def advance(
         lasted_s = max(steady(now) - phase_began, now - seconds(scope.phase_started_at))
         if up and (left_s := _grace_s(scope, up, acks, now, terms) - lasted_s) > 0:
             return Step(now + left_s, timers=timers)
-    step = _wait(waiting, timers, now, rotation_began + terms.deadline_s, min(FINAL_WAIT_S, terms.deadline_s))
+    behind, deadline_at = _still_late(scope, up, acks), rotation_began + terms.deadline_s
+    step = _wait(waiting | behind, timers, now, deadline_at, min(FINAL_WAIT_S, terms.deadline_s))
+    if behind and not waiting:
+        step = Step(now, late=behind)
     if step is not None and not step.late:
         each_counts = step.timers.final_wait is not None or scope.phase == RETIRE
         return step if each_counts else replace(step, decisive=max(waiting))

@@ -232,7 +232,10 @@ def test_holder_silent_until_the_deadline_is_skipped(phase: int) -> None:
     }
     w.scope.again = True
     w.step()
-    assert "b" in rotation.waiting_for(w.scope, w.up(), w.acks_by_node)
+    assert rotation.waiting_for(w.scope, w.up(), w.acks_by_node) == {"a"}
+    assert rotation.waiting_for(w.scope, w.up(), {"b": Ack(frozenset({2}), 2)}) == {"a", "b"}, "b caught up"
+    w.report("a")
+    assert w.step().late == {"b"}, "the next rotation skips it at once"
 
 
 @pytest.mark.parametrize(
