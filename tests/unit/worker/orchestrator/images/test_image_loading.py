@@ -153,7 +153,7 @@ async def test_truncated_zstd_archive_is_refused(service: ImageService) -> None:
         (docker_archive("host"), "invalid image name 'host': set another name with --name"),
         (docker_archive("../../up"), "invalid image name"),
         (docker_archive("a", architecture="pdp11"), "the image is for linux/pdp11, but this host is linux/"),
-        (packed([file("manifest.json", b"[{}]")]), "the archive is corrupt: KeyError"),
+        (packed([file("manifest.json", b"[{}]")]), "manifest.json is corrupt: [0].Config must be a string"),
         (packed([file("manifest.json", b"{")]), "Expecting property name"),
         (packed([file("manifest.json", b"[]")]), "the archive has no image"),
     ],

@@ -83,6 +83,8 @@ def _escapes(outside: Path) -> list[Layer]:
         [file(str(outside))],
         [link("out", f"{climb}{outside.parent}"), file(f"out/{outside.name}")],
         [link("out", str(outside.parent)), file(f"out/{outside.name}")],
+        [link("out", f"/{outside.parent}"), file(f"out/{outside.name}")],  # pathlib keeps two leading slashes
+        [link("out", f"/{outside.parent}"), file(f"out/.wh.{outside.name}")],
         [link("out", str(outside)), file("out")],
         [link("out", f"{climb}{outside}", tarfile.LNKTYPE), file("out", b"changed")],
         [link("out", str(outside.parent)), file(f"out/.wh.{outside.name}")],
@@ -91,7 +93,7 @@ def _escapes(outside: Path) -> list[Layer]:
     ]
 
 
-@pytest.mark.parametrize("case", range(9))
+@pytest.mark.parametrize("case", range(11))
 def test_layer_cannot_escape_its_root(root: Path, tmp_path: Path, case: int) -> None:
     outside = tmp_path / "outside"
     outside.write_bytes(b"safe")

@@ -37,7 +37,10 @@ def detected(blob: BinaryIO) -> IO[bytes]:
     kind = kind_of(blob.read(4))
     blob.seek(0)
     stream = io.BufferedReader(cast("io.RawIOBase", decompressed(blob, kind)))
-    return stream if stream.peek(1) else io.BytesIO(bytes(1024))
+    if stream.peek(1):
+        return stream
+    stream.close()
+    return io.BytesIO(bytes(1024))
 
 
 class _Zstd(io.RawIOBase):

@@ -15,7 +15,6 @@ The image `host`, the host's own root file system, is always available.
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
 import secrets
@@ -38,7 +37,7 @@ from swarmnet.core.text.signals import signal_of
 from swarmnet.host.registry import jobs
 from swarmnet.host.system import disk
 from swarmnet.host.system.files import sync_folder
-from swarmnet.worker.orchestrator.images import leftovers, merged, oci
+from swarmnet.worker.orchestrator.images import documents, leftovers, merged, oci
 from swarmnet.worker.orchestrator.images.pulls import Pulls
 from swarmnet.worker.orchestrator.images.replacement import Replacement
 from swarmnet.worker.orchestrator.images.unpacked_images import UnpackedImages
@@ -53,9 +52,11 @@ _ROOM_SHARE: Final = 0.2
 _RESUMABLE_S: Final = 24 * 3600.0
 _RESUMABLE_IF_SHORT_S: Final = 600.0
 """How long the downloads of a failed pull are kept: normally, and when space is short."""
-_CORRUPT: Final = (OSError, ValueError, KeyError, TypeError, AttributeError)
+_CORRUPT: Final = (OSError, ValueError)
 _MAX_PASSWD_CHARS: Final = 16 << 20
 """The size limit of an image's passwd or group file, in characters."""
+_MAX_ID: Final = 2**32 - 2
+"""The highest user or group id. To the kernel, the next one means "unchanged"."""
 DEFAULT_PATH: Final = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -330,7 +331,7 @@ class ImageStore:
         used = set(self._users.copy().values())  # copied, because the event loop may change it
         if folder in used or folder / "rootfs" in used:
             return True
-        with suppress(OSError, ValueError, KeyError, TypeError):
+        with suppress(*_CORRUPT):
             return not _is_plain(folder) and self._unpacked.root(oci.read(folder)) in used
         return False
 
@@ -431,7 +432,7 @@ class ImageStore:
         keys: set[str] = set()
         for folder in set(self._folders().values()):
             if not _is_plain(folder):
-                with suppress(OSError, ValueError, KeyError, TypeError):  # `prepare` reports a corrupt image
+                with suppress(*_CORRUPT):  # `prepare` reports a corrupt image
                     keys.update(oci.read(folder).keys)
         return keys
 
@@ -523,7 +524,7 @@ def _plain(folder: Path) -> Image:
 def _read_config(path: Path) -> Mapping[str, Any]:
     if not path.exists():
         return {}
-    config: Mapping[str, Any] = json.loads(path.read_bytes()).get("config") or {}
+    config: Mapping[str, Any] = documents.CONFIG.parse(path.read_bytes()).get("config") or {}
     return config
 
 
@@ -531,13 +532,14 @@ def _image(root: Path, config: Mapping[str, Any]) -> Image:
     """Build an Image from an OCI image configuration
     (https://github.com/opencontainers/image-spec/blob/main/config.md).
     """
+    documents.SETTINGS.check(config)
     variables = tuple(config.get("Env") or ())
     if not any(each.startswith("PATH=") for each in variables):
         variables = (DEFAULT_PATH, *variables)
     return Image(
         root=root,
-        entrypoint=tuple(config.get("Entrypoint") or ()),
-        command=tuple(config.get("Cmd") or ()),
+        entrypoint=_arguments(config.get("Entrypoint") or ()),
+        command=_arguments(config.get("Cmd") or ()),
         variables=variables,
         workdir=config.get("WorkingDir") or "/",
         user=_user(root, config.get("User") or ""),
@@ -547,16 +549,26 @@ def _image(root: Path, config: Mapping[str, Any]) -> Image:
     )
 
 
+def _arguments(value: str | Sequence[str]) -> tuple[str, ...]:
+    """Return an image's Entrypoint or Cmd. As in docker, a string is one argument."""
+    return (value,) if isinstance(value, str) else tuple(value)
+
+
 def _health(check: Mapping[str, Any]) -> types.HealthCheck:
     """Convert an image's Healthcheck, whose times are in nanoseconds. The field is a Docker extension of OCI
     (https://github.com/moby/docker-image-spec).
     """
     times = {"interval": "Interval", "timeout": "Timeout", "start_period": "StartPeriod",
              "start_interval": "StartInterval"}  # fmt: skip
-    health = types.HealthCheck(test=check.get("Test") or (), retries=check.get("Retries") or 0)
+    try:
+        health = types.HealthCheck(test=check.get("Test") or (), retries=check.get("Retries") or 0)
+    except ValueError:
+        raise ValueError("the image's health check has an invalid Test or Retries") from None
     for name, key in times.items():
         if (ns := check.get(key) or 0) < 0:
             raise ValueError(f"the image's health check has a negative {key}")
+        if ns >= 2**63:
+            raise ValueError(f"the {key} of the image's health check is too long")
         if ns:
             getattr(health, name).FromNanoseconds(ns)
     return health
@@ -581,12 +593,12 @@ def _user(root: Path, text: str) -> User:
     name, _, group = text.partition(":")
     users, groups = merged.file_at(root, "etc/passwd"), merged.file_at(root, "etc/group")
     user = _find(users, name or "0")
-    uid, home = _number(user, name or "0"), (user[5:6] if user else [""])[0] or "/"
+    uid, home = _number(user, name or "0"), (user[5] if user else "") or "/"
     if group:
         return User(uid, _number(_find(groups, group), group), home=home)
     listed = (each for each in _entries(groups) if user and user[0] in each[3].split(","))
-    gid = int(user[3]) if user and user[3].isdecimal() else 0
-    return User(uid, gid, tuple(int(each[2]) for each in listed), home)
+    gid = _parse_id(user[3]) if user and user[3].isdecimal() else 0
+    return User(uid, gid, tuple(_parse_id(each[2]) for each in listed), home)
 
 
 def _entries(path: Path | None) -> list[list[str]]:
@@ -600,18 +612,29 @@ def _entries(path: Path | None) -> list[list[str]]:
         text = file.read(_MAX_PASSWD_CHARS + 1)
     if len(text) > _MAX_PASSWD_CHARS:
         raise ValueError(f"the image's {path.name} file is larger than {_MAX_PASSWD_CHARS >> 20} MiB")
-    entries = ([*line.split(":"), "", ""] for line in text.split("\n"))
-    return [each for each in entries if len(each) > 4 and each[2].isdecimal()]
+    entries = ([*line.split(":"), "", "", ""] for line in text.split("\n"))
+    return [each for each in entries if each[2].isdecimal()]
 
 
 def _find(path: Path | None, name: str) -> list[str] | None:
-    """Return the passwd or group entry with the given name or id, or None."""
-    return next((each for each in _entries(path) if name in (each[0], each[2])), None)
+    """Return the passwd or group entry with the given name or id, or None.
+
+    A number is always an id, or an image could run `--user 1000` as root by naming root "1000".
+    """
+    column = 2 if name.isdecimal() else 0
+    return next((each for each in _entries(path) if each[column] == name), None)
+
+
+def _parse_id(digits: str) -> int:
+    digits = digits.lstrip("0") or "0"
+    if len(digits) > len(str(_MAX_ID)) or int(digits) > _MAX_ID:
+        raise ValueError(f"a user or group id is above {_MAX_ID}")
+    return int(digits)
 
 
 def _number(entry: list[str] | None, name: str) -> int:
     if entry is not None:
-        return int(entry[2])
+        return _parse_id(entry[2])
     if name.isdecimal():
-        return int(name)
+        return _parse_id(name)
     raise ValueError(f"the image has no user or group {name!r}")

@@ -18,15 +18,13 @@ import os
 import posixpath
 import shutil
 import sys
-import tarfile
-import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any, BinaryIO, Final, NoReturn, cast
 
 from swarmnet.core.orchestrator import image_names
 from swarmnet.host.system.libc import syncfs
-from swarmnet.worker.orchestrator.images import compression, oci
+from swarmnet.worker.orchestrator.images import compression, documents, oci, tar_streams
 from swarmnet.worker.orchestrator.images.layers import DiskQuota
 from swarmnet.worker.orchestrator.images.unpacking import limit_process
 
@@ -37,8 +35,6 @@ _MAX_LINKS: Final = 40
 _MAX_TRAILING_BYTES: Final = 64 << 20
 """The limit on data after the end of the archive, where tar pads with zeros."""
 _LAYER: Final = "application/vnd.oci.image.layer.v1.tar"
-_FULL_NAME: Final = "io.containerd.image.name"
-_TAG: Final = "org.opencontainers.image.ref.name"
 
 
 class Archive:
@@ -53,21 +49,20 @@ class Archive:
         self._links: dict[str, str] = {}
 
     def read(self, stream: IO[bytes]) -> None:
-        """Store every file of a tar stream as a blob. Raise tarfile.TarError, ValueError or OSError."""
-        with tarfile.open(fileobj=stream, mode="r|") as archive:
-            for count, entry in enumerate(archive):
-                if count == _MAX_FILES:
-                    raise ValueError(f"not an image archive: it has more than {_MAX_FILES} files")
-                name = posixpath.normpath(entry.name).lstrip("/")
-                if entry.isfile():
-                    self._quota.take(entry.size)
-                    self._digests[name] = self.add(cast("IO[bytes]", archive.extractfile(entry)))
-                elif entry.issym():
-                    self._links[name] = posixpath.normpath(
-                        posixpath.join(posixpath.dirname(name), entry.linkname)
-                    )
-                elif entry.islnk():
-                    self._links[name] = posixpath.normpath(entry.linkname).lstrip("/")
+        """Store every file of a tar stream as a blob. Raise tar_streams.DAMAGED, ValueError or OSError."""
+        for count, (archive, entry) in enumerate(tar_streams.read_entries(stream)):
+            if count == _MAX_FILES:
+                raise ValueError(f"not an image archive: it has more than {_MAX_FILES} files")
+            name = posixpath.normpath(entry.name).lstrip("/")
+            if entry.isfile():
+                self._quota.take(entry.size)
+                self._digests[name] = self.add(cast("IO[bytes]", archive.extractfile(entry)))
+            elif entry.issym():
+                self._links[name] = posixpath.normpath(
+                    posixpath.join(posixpath.dirname(name), entry.linkname)
+                )
+            elif entry.islnk():
+                self._links[name] = posixpath.normpath(entry.linkname).lstrip("/")
         after = 0
         while chunk := stream.read(_CHUNK_BYTES):
             if (after := after + len(chunk)) > _MAX_TRAILING_BYTES:
@@ -92,24 +87,26 @@ class Archive:
         return ""
 
     def digest(self, name: str) -> str:
-        """Return the digest of a path in the archive, following links. Raise KeyError if it is missing."""
+        """Return the digest of a path in the archive, following links. Raise ValueError if it is absent."""
         for _ in range(_MAX_LINKS):
             if name not in self._links:
                 break
             name = self._links[name]
+        if name not in self._digests:
+            raise ValueError(f"the archive is corrupt: it has no file {name!r}")
         return self._digests[name]
 
     def __contains__(self, name: str) -> bool:
         return name in self._digests or name in self._links
 
-    def document(self, name: str) -> Any:
-        return oci.document(self.layout, self.digest(name))
+    def document(self, name: str, kind: documents.Kind) -> Any:
+        return oci.document(self.layout, self.digest(name), kind)
 
 
 def images(archive: Archive, origin: str) -> Iterator[tuple[str, str]]:
     """Yield the name, which may be empty, and the manifest digest of each image in the archive.
 
-    Raise ValueError, KeyError or TypeError if the archive is malformed.
+    Raise ValueError or FileNotFoundError if the archive is malformed.
     """
     top = archive.folder()
     listed = list(_docker_images(archive, top)) if f"{top}manifest.json" in archive else None
@@ -118,7 +115,7 @@ def images(archive: Archive, origin: str) -> Iterator[tuple[str, str]]:
         oci.platform_of(archive.layout, each) == oci.this_platform() for _, each in listed
     )
     if f"{top}index.json" in archive and not native:
-        yield from _oci_images(archive, archive.document(f"{top}index.json"), origin)
+        yield from _oci_images(archive, archive.document(f"{top}index.json", documents.INDEX), origin)
     elif listed is not None:
         yield from listed
     else:
@@ -131,7 +128,7 @@ def _docker_images(archive: Archive, top: str) -> Iterator[tuple[str, str]]:
     """Yield the images listed in the manifest.json of `docker save`, creating an OCI manifest for each
     (https://github.com/moby/docker-image-spec).
     """
-    for image in archive.document(f"{top}manifest.json"):
+    for image in archive.document(f"{top}manifest.json", documents.DOCKER_LIST):
         config = archive.digest(top + image["Config"])
         layers = [archive.digest(top + name) for name in image["Layers"]]
         manifest = {
@@ -170,9 +167,9 @@ def _oci_name(annotations: Mapping[str, str], origin: str) -> str:
     """Return an image's name from its annotations. skopeo records either a full name or only a tag, which is
     then appended to `origin`.
     """
-    if full := annotations.get(_FULL_NAME):
+    if full := annotations.get(documents.FULL_NAME):
         return full
-    tag = annotations.get(_TAG, "")
+    tag = annotations.get(documents.TAG) or ""
     if not tag or "/" in tag or ":" in tag:
         return tag
     return f"{origin}:{tag}" if origin else ""
@@ -183,7 +180,7 @@ def write_layout(archive: Archive, manifest: str, target: Path) -> None:
 
     Raise ValueError if the image is for another platform.
     """
-    content = oci.document(archive.layout, manifest)
+    content = oci.document(archive.layout, manifest, documents.MANIFEST)
     oci.check_platform(archive.layout, manifest)
     (target / "blobs/sha256").mkdir(parents=True)
     for digest in {manifest, content["config"]["digest"], *(each["digest"] for each in content["layers"])}:
@@ -200,14 +197,14 @@ def import_archive(stream: BinaryIO, attempt: Path, name: str, origin: str) -> d
     kind = compression.kind_of(stream.peek(4))  # type: ignore[attr-defined] # it is buffered
     try:
         archive.read(compression.decompressed(stream, kind))
-        manifests = list(images(archive, origin))
-    except (tarfile.TarError, zlib.error, EOFError, OverflowError) as error:
+    except tar_streams.DAMAGED as error:
         raise ValueError(f"not an image archive, or truncated: {error}") from error
-    except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"the archive is corrupt: {error!r}") from error
-    named = dict(_choose_names(manifests, name, origin))
-    for position, manifest in enumerate(named.values()):
-        write_layout(archive, manifest, attempt / str(position))
+    try:
+        named = dict(_choose_names(list(images(archive, origin)), name, origin))
+        for position, manifest in enumerate(named.values()):
+            write_layout(archive, manifest, attempt / str(position))
+    except FileNotFoundError as error:
+        raise ValueError(f"the archive is corrupt: it has no blob {Path(error.filename).name}") from error
     shutil.rmtree(archive.layout)
     return {each: str(position) for position, each in enumerate(named)}
 

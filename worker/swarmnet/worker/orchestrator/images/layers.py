@@ -14,13 +14,15 @@ from pathlib import Path, PurePosixPath
 from typing import IO, BinaryIO, Final
 
 from swarmnet.host.system import disk
-from swarmnet.worker.orchestrator.images import compression
+from swarmnet.worker.orchestrator.images import compression, tar_streams
 from swarmnet.worker.orchestrator.images.oci import resolve_in_root
 
 MAX_BYTES: Final = 64 << 30
 """The size limit of one unpacked image."""
 _ENTRY_BYTES: Final = 4096
 """The size charged for each file, directory or link in addition to its content."""
+_MAX_DEPTH: Final = 256
+"""The limit on a path's components. Python walks and deletes trees by recursion."""
 _WHITEOUT: Final = ".wh."
 _OPAQUE: Final = ".wh..wh..opq"
 _RESERVED: Final = ".wh..wh."
@@ -63,12 +65,13 @@ class Tree:
         self._folder_times: dict[Path, float] = {}
 
     def apply(self, layer: IO[bytes]) -> None:
-        """Apply the next layer. Raise tarfile.TarError, ValueError or OSError."""
+        """Apply the next layer. Raise tar_streams.DAMAGED, ValueError or OSError."""
         self._made.clear()
-        with tarfile.open(fileobj=layer, mode="r|") as archive:
-            for entry in archive:
-                self._quota.take(entry.size)
-                self._apply(archive, entry)
+        for archive, entry in tar_streams.read_entries(layer):
+            if "\0" in entry.name + entry.linkname:
+                raise ValueError(f"the layer entry {entry.name!r} has a NUL character in its name or target")
+            self._quota.take(entry.size)
+            self._apply(archive, entry)
 
     def finish(self) -> None:
         """Set the modification times of directories, which must come last because adding entries changes
@@ -89,6 +92,8 @@ class Tree:
             self._whiteout(folder / _checked(name.removeprefix(_WHITEOUT)))
         elif name:
             path = folder / _checked(name)
+            if len(path.parts) - len(self._root.parts) > _MAX_DEPTH:
+                raise ValueError(f"an image layer has a path of more than {_MAX_DEPTH} levels")
             self._record(path)
             self._extract(archive, entry, path)
 
@@ -109,8 +114,15 @@ class Tree:
             for each in folder.iterdir():
                 self._whiteout(each)
 
+    def _make_folder(self, folder: Path) -> None:
+        """Create and charge the directories that a layer implies without an entry of their own."""
+        if not folder.is_dir():
+            self._make_folder(folder.parent)
+            self._quota.take(0)
+            folder.mkdir()
+
     def _extract(self, archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path) -> None:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        self._make_folder(path.parent)
         if entry.isdir():
             if path.is_symlink() or not path.is_dir():
                 _remove(path)
@@ -135,7 +147,10 @@ class Tree:
             return
         else:
             return  # skip devices and FIFOs: each task gets its own /dev
-        _set_metadata(path, entry)
+        try:
+            _set_metadata(path, entry)
+        except (ValueError, OverflowError) as error:
+            raise ValueError(f"the layer entry {entry.name!r} has an invalid owner or time") from error
 
 
 def _set_metadata(path: Path, entry: tarfile.TarInfo) -> None:

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO, Final
 
+from swarmnet.worker.orchestrator.images import documents
+
 MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 """The supported processors, with their OCI names."""
@@ -53,10 +55,10 @@ def is_layout(folder: Path) -> bool:
 def read(layout: Path) -> Contents:
     """Read the image for this host's architecture from a layout.
 
-    Raise ValueError, KeyError, TypeError or OSError if the layout is corrupt.
+    Raise ValueError or OSError if the layout is corrupt.
     """
     manifest = _manifest(layout)
-    config = document(layout, manifest["config"]["digest"])
+    config = document(layout, manifest["config"]["digest"], documents.CONFIG)
     return Contents(config, tuple((each["digest"], each["mediaType"]) for each in manifest["layers"]))
 
 
@@ -68,14 +70,14 @@ def config_digest(layout: Path) -> str:
 def blob_path(layout: Path, digest: str) -> Path:
     """Return the path of a blob in a layout. Raise ValueError for a malformed digest."""
     algorithm, _, name = digest.partition(":")
-    if algorithm != "sha256" or len(name) != 64 or not name.isalnum():
+    if algorithm != "sha256" or len(name) != 64 or not (name.isascii() and name.isalnum()):
         raise ValueError(f"digest {digest!r} is not a sha256 digest")
     return layout / "blobs/sha256" / name
 
 
 def write_index(layout: Path, manifest: str) -> None:
     """Write a layout's `oci-layout` file, and an `index.json` that lists only the digest `manifest`."""
-    kind = document(layout, manifest).get("mediaType") or MANIFEST
+    kind = document(layout, manifest, documents.MANIFEST).get("mediaType") or MANIFEST
     described = {"mediaType": kind, "digest": manifest, "size": blob_path(layout, manifest).stat().st_size}
     (layout / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
     (layout / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [described]}))
@@ -114,14 +116,15 @@ def resolve_in_root(root: Path, name: str, locate: Callable[[Path], Path | None]
                 raise ValueError(f"too many symbolic links in {name}")
             to = PurePosixPath(stored.readlink())
             here = root if to.is_absolute() else here
-            todo += [each for each in reversed(to.parts) if each != "/"]
+            todo += reversed(to.relative_to(to.anchor).parts)  # the anchor may also be "//"
         else:
             here = step
     return here
 
 
 def _manifest(layout: Path) -> Any:
-    return document(layout, find(layout, json.loads((layout / "index.json").read_bytes())))
+    index = documents.INDEX.parse((layout / "index.json").read_bytes())
+    return document(layout, find(layout, index), documents.MANIFEST)
 
 
 def find(layout: Path, index: Mapping[str, Any], fetch: Callable[[str], None] = lambda _: None) -> str:
@@ -130,9 +133,9 @@ def find(layout: Path, index: Mapping[str, Any], fetch: Callable[[str], None] = 
     `fetch` is called with each digest before its blob is read.
     """
     for _ in range(_MAX_INDICES):
-        digest = str(_pick(index["manifests"])["digest"])
+        digest = str(_pick(documents.INDEX.check(index)["manifests"])["digest"])
         fetch(digest)
-        index = document(layout, digest)
+        index = document(layout, digest, documents.INDEX_OR_MANIFEST)
         if "manifests" not in index:
             return digest
     raise ValueError("the image's index leads to no manifest")
@@ -149,7 +152,9 @@ def this_platform() -> str:
 
 def platform_of(layout: Path, manifest: str) -> str:
     """Return the platform of the image with this manifest digest, such as linux/amd64."""
-    config = document(layout, document(layout, manifest)["config"]["digest"])
+    config = document(
+        layout, document(layout, manifest, documents.MANIFEST)["config"]["digest"], documents.CONFIG
+    )
     return f"{config.get('os') or 'linux'}/{config.get('architecture') or this_architecture()}"
 
 
@@ -163,15 +168,15 @@ def _pick(manifests: list[dict[str, Any]]) -> dict[str, Any]:
     architecture = this_architecture()
     for manifest in manifests:
         wanted = manifest.get("platform") or {"os": "linux", "architecture": architecture}
-        if (wanted["os"], wanted["architecture"]) == ("linux", architecture):
+        if (wanted.get("os"), wanted.get("architecture")) == ("linux", architecture):
             return manifest
     raise ValueError(f"the image has no variant for linux/{architecture}")
 
 
-def document(layout: Path, digest: str) -> Any:
-    """Read and parse a JSON blob: an index, a manifest or a configuration."""
+def document(layout: Path, digest: str, kind: documents.Kind) -> Any:
+    """Read and parse a JSON blob. Raise ValueError unless it is a document of this kind."""
     with open_blob(layout, digest) as file:
         raw = file.read(_MAX_DOCUMENT_BYTES + 1)
     if len(raw) > _MAX_DOCUMENT_BYTES:
         raise ValueError(f"JSON blob {digest} is larger than {_MAX_DOCUMENT_BYTES >> 20} MiB")
-    return json.loads(raw)
+    return kind.parse(raw)

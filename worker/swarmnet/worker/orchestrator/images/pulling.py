@@ -22,7 +22,7 @@ from typing import Final
 
 from swarmnet.host.registry.client import Repository, say, serve
 from swarmnet.host.system.libc import syncfs
-from swarmnet.worker.orchestrator.images import oci
+from swarmnet.worker.orchestrator.images import documents, oci
 from swarmnet.worker.orchestrator.images.layers import DiskQuota
 from swarmnet.worker.orchestrator.images.leftovers import BLOBS
 from swarmnet.worker.orchestrator.images.unpacking import limit_process
@@ -44,9 +44,9 @@ class Download:
         (self._layout / "blobs/sha256").mkdir(parents=True)
         self._blobs.mkdir(0o700, exist_ok=True)
         self._fetch_manifest(digest := self._repository.digest())
-        top = oci.document(self._layout, digest)
+        top = oci.document(self._layout, digest, documents.INDEX_OR_MANIFEST)
         manifest = oci.find(self._layout, top, self._fetch_manifest) if "manifests" in top else digest
-        content = oci.document(self._layout, manifest)
+        content = oci.document(self._layout, manifest, documents.MANIFEST)
         self._sizes = {each["digest"]: each["size"] for each in (content["config"], *content["layers"])}
         missing = [each for each in self._sizes if not self._link(each)]
         self._received = self._sizes | dict.fromkeys(missing, 0)

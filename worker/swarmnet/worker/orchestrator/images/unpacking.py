@@ -14,8 +14,6 @@ import fcntl
 import os
 import resource
 import sys
-import tarfile
-import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -27,6 +25,7 @@ from swarmnet.host.system.libc import CLONE_NEWNS, die_with_parent, syncfs
 from swarmnet.worker.orchestrator.images.layers import MAX_BYTES, Tree, decompressed
 from swarmnet.worker.orchestrator.images.merged import is_opaque
 from swarmnet.worker.orchestrator.images.oci import Contents, blob_path, open_blob
+from swarmnet.worker.orchestrator.images.tar_streams import DAMAGED
 from swarmnet.worker.orchestrator.sandbox import rootfs
 from swarmnet.worker.orchestrator.sandbox.layer_stack import DIFF, LOWER, layers_of
 
@@ -128,9 +127,9 @@ def _add_layer(layout: Path, folder: Path, target: Path, layer: tuple[str, str],
 def _apply(layout: Path, tree: Tree, layers: Iterable[tuple[str, str]]) -> None:
     for digest, media_type in layers:
         try:
-            with open_blob(layout, digest) as blob:
-                tree.apply(decompressed(blob, media_type))
-        except (tarfile.TarError, zlib.error, EOFError, OverflowError) as error:
+            with open_blob(layout, digest) as blob, decompressed(blob, media_type) as layer:
+                tree.apply(layer)
+        except DAMAGED as error:
             raise ValueError(f"a layer cannot be read: {error}") from error
     tree.finish()
 
