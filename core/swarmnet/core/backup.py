@@ -126,7 +126,9 @@ def _parse_header(raw: bytes) -> tuple[BackupHeader, bytes]:
             "this file is not a swarm backup", hint="Create one with `swarmnet swarm backup`."
         )
     _, number, length = _PREAMBLE.unpack_from(raw)
-    if not 1 <= number <= (newest := state_format(CURRENT)):
+    if not number:
+        raise _damaged(len(_MAGIC))
+    if number > (newest := state_format(CURRENT)):
         raise InvalidArgument(
             f"the backup has format {number}, and this version of swarmnet reads up to format {newest}",
             hint="Restore it with the version of swarmnet that made it, or a later one that reads it.",

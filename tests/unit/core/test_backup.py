@@ -146,3 +146,8 @@ def test_each_file_gets_its_own_key() -> None:
     start = starts()[0] + 4
     assert one[start : start + 1000] != other[start : start + 1000]
     assert backup.unseal(one, KEY).state == backup.unseal(other, KEY).state == STATE
+
+
+def test_format_zero_is_reported_as_damage() -> None:
+    with pytest.raises(InvalidArgument, match="damaged at byte 16"):
+        backup.read_header(EARLIER[:16] + bytes(4) + EARLIER[20:])

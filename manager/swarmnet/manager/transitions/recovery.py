@@ -10,12 +10,12 @@ import asyncio
 import secrets
 import socket
 import time
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.backup import Backup
@@ -24,6 +24,7 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.clients import remove_all_clients
 from swarmnet.core.identity.listed_keys import mark_keys_stale
 from swarmnet.core.identity.node_status import set_node_message
+from swarmnet.core.identity.unlock_key import UNLOCK_KEY_BYTES
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.keys.rotation import terms_of
@@ -34,6 +35,7 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Applied, State, Transaction
 from swarmnet.core.text.timestamps import stamp
+from swarmnet.host.node.identity import Identity
 from swarmnet.manager.active import ActiveManager
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.files import ManagerFiles
@@ -238,6 +240,18 @@ def _state_of(stored: directory.Storage) -> State:
 # Restore from a backup
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class _Restored:
+    """Everything that a restore writes, and the hostnames of the managers that it removes."""
+
+    credentials: Identity
+    lock: tuple[int, SecretBytes] | None
+    """The generation and the unlock key of an autolocked swarm."""
+    snapshot: bytes
+    index: int
+    removed: tuple[str, ...]
+
+
 async def restore_swarm(
     settings: Settings, files: ManagerFiles, backup: Backup, *, keep_workers: bool
 ) -> tuple[ActiveManager, tuple[str, ...]]:
@@ -245,25 +259,15 @@ async def restore_swarm(
 
     Call `files.begin` first. The identity is saved last, so an interrupted attempt is discarded.
     """
-    if time.time() < backup.header.created_at.ToSeconds():
-        raise FailedPrecondition(
-            f"the backup was made at {backup.header.created_at.ToJsonString()}, which is later than this "
-            "host's clock",
-            hint="Correct the clock. New key epochs are numbered by it, so that they never repeat "
-            "older ones.",
-        )
-    state = _state_in(backup)
-    transaction = Transaction(state)
-    node_id = make_id(secrets.token_bytes(16))
-    cluster, known = transaction.cluster(), secrets_of(transaction)
-    if cluster.autolock:
-        files.lock.make(cluster.lock_generation, SecretBytes(known.unlock_key))
-    issuer = issuing(cluster, known)
-    credentials = own_credentials(issuer, node_id, cluster.meta.id)
-    removed = other_managers(state, node_id)
     change = revoke_credentials if keep_workers else revoke_credentials_and_workers
-    await asyncio.to_thread(_write_log, settings, files, state, node_id, change)
-    active = ActiveManager(settings, files, credentials)
+    try:
+        restored = await asyncio.to_thread(_plan_restore, settings, backup, change)
+    except (FailedPrecondition, MemoryError):
+        raise
+    except Exception as error:  # the store trusts its objects, so a bad one can fail in any way
+        raise _unreadable(error) from None
+    await asyncio.to_thread(_write_restored, settings, files, restored)
+    active = ActiveManager(settings, files, restored.credentials)
     await active.start()
     try:
         await active.wait_until_leading(FIRST_LEAD_S)
@@ -271,7 +275,7 @@ async def restore_swarm(
     except BaseException:
         await active.stop()
         raise
-    return active, removed
+    return active, restored.removed
 
 
 def revoke_credentials(transaction: Transaction) -> None:
@@ -309,29 +313,42 @@ def unencrypted_networks(state: State) -> list[str]:
     return sorted(each.name for each in state.all(types.Network) if not needs_esp(each))
 
 
-def _write_log(
-    settings: Settings,
-    files: ManagerFiles,
-    state: State,
-    node_id: str,
-    change: Callable[[Transaction], None],
-) -> None:
+def _plan_restore(settings: Settings, backup: Backup, change: Callable[[Transaction], None]) -> _Restored:
+    """Compute the restored swarm in memory, so that an unusable backup fails before anything is written."""
+    made_at = backup.header.created_at.ToJsonString()
+    if time.time() < backup.header.created_at.ToSeconds():
+        raise FailedPrecondition(
+            f"the backup was made at {made_at}, which is later than this host's clock",
+            hint="Correct the clock. New key epochs are numbered by it, so that they never repeat "
+            "older ones.",
+        )
+    state = new_state()
+    state.restore(backup.state)
+    check_supported(state, CURRENT, "this manager")
+    transaction = Transaction(state)
+    cluster, known = transaction.cluster(), secrets_of(transaction)
+    if cluster.autolock and len(known.unlock_key) != UNLOCK_KEY_BYTES:
+        raise ValueError("invalid unlock key")
+    lock = (cluster.lock_generation, SecretBytes(known.unlock_key)) if cluster.autolock else None
+    node_id = make_id(secrets.token_bytes(16))
+    credentials = own_credentials(issuing(cluster, known), node_id, cluster.meta.id)
+    removed = other_managers(state, node_id)
     me = _this_manager(settings, node_id)
     become_only_manager(state, me, time.time(), _unused_index(state.index), change)
-    member = settings.member(node_id)
-    directory.create_from(settings.raft_dir, files.lock.keks()[-1], member, state.freeze()(), state.index)
+    return _Restored(credentials, lock, state.freeze()(), state.index, removed)
 
 
-def _state_in(backup: Backup) -> State:
-    state = new_state()
-    try:
-        state.restore(backup.state)
-    except DecodeError:
-        state = new_state()
-    if state.cluster() is None:
-        raise InvalidArgument(
-            "the backup was decrypted, but contains no readable swarm state",
-            hint="Restore it with the version of swarmnet that made it, or use another backup.",
-        )
-    check_supported(state, CURRENT, "this manager")
-    return state
+def _unreadable(error: Exception) -> InvalidArgument:
+    """Return the error for a backup's bad content. It omits the text of `error`, which may quote a secret."""
+    step = traceback.extract_tb(error.__traceback__)[-1].name
+    return InvalidArgument(
+        f"the backup was decrypted, but contains no readable swarm state ({type(error).__name__} in {step})",
+        hint="Restore it with the version of swarmnet that made it, or use another backup.",
+    )
+
+
+def _write_restored(settings: Settings, files: ManagerFiles, restored: _Restored) -> None:
+    if restored.lock is not None:
+        files.lock.make(*restored.lock)
+    member, kek = settings.member(restored.credentials.node_id), files.lock.keks()[-1]
+    directory.create_from(settings.raft_dir, kek, member, restored.snapshot, restored.index)

@@ -212,3 +212,15 @@ def test_error_omits_the_value(value: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         load(web(f"environment: {{A: {value}}}"))
     assert "s3cret" not in str(refused.value)
+
+
+def test_tag_with_an_undecodable_escape_is_refused() -> None:
+    with pytest.raises(InvalidArgument, match="not valid YAML"):
+        load(web("user: !%ed%a0%80 a"))
+
+
+@pytest.mark.parametrize("keys", ["command: $OLD", "environment: [OLD]", "labels: [$OLD=1]"])
+def test_undecodable_variable_is_refused(keys: str) -> None:
+    Path("stack.yml").write_text(web(keys))
+    with pytest.raises(InvalidArgument, match=r"services\.x-web\..* must be valid UTF-8"):
+        load_stack(["stack.yml"], {"OLD": "K\udce4se"})

@@ -42,6 +42,10 @@ def parse_yaml(text: str, file: str) -> Any:
         ) from None
     except yaml.reader.ReaderError as error:
         raise InvalidArgument(f"{file} is not valid YAML: offset {error.position}: {error.reason}") from None
+    except UnicodeDecodeError:
+        raise InvalidArgument(
+            f"{file} is not valid YAML: a tag has an invalid % escape", hint="Quote text that starts with !."
+        ) from None
 
 
 def format_yaml(document: object) -> str:

@@ -67,6 +67,9 @@ DEPRECATED: Final = {
     "expose": "Exposing ports is unnecessary - services on the same network can access each other's "
     "containers on any port.",
 }
+_LOCAL_KEYS: Final = frozenset({"file", *IGNORED, *DEPRECATED})
+"""Keys whose text is not sent to the managers."""
+_UNDECODABLE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 def read_file(value: Any, at: Location) -> Document:
@@ -79,7 +82,21 @@ def read_file(value: Any, at: Location) -> Document:
 
 def read_definition(section: str, value: Any, at: Location) -> Document:
     """Return an entry of a section in the long syntax. Raise InvalidArgument for a bad key or value."""
-    return dict(_SECTIONS[section](value, at))
+    definition = dict(_SECTIONS[section](value, at))
+    _check_utf8({key: each for key, each in definition.items() if key not in _LOCAL_KEYS}, at)
+    return definition
+
+
+def _check_utf8(value: Any, at: Location) -> None:
+    """Refuse the undecodable bytes that variables and folder names may have, which the API cannot carry."""
+    if isinstance(value, dict | list):
+        for key, each in value.items() if isinstance(value, dict) else enumerate(value):
+            _check_utf8(key, at)
+            _check_utf8(each, at / key)
+    elif isinstance(value, str) and _UNDECODABLE.search(value):
+        raise at.must_be(
+            "valid UTF-8", "Check the encoding of the variables or the folder name that it uses."
+        )
 
 
 def _service(value: Any, at: Location) -> Document:
