@@ -11,13 +11,12 @@ from typing import Final
 
 _SECONDS: Final = float(os.environ.get("FUZZ_SECONDS", "0"))
 _SEED: Final = int(os.environ.get("FUZZ_SEED", "1"))
-_AT_LEAST: Final = 2000
 
 
-def rounds() -> Iterator[Random]:
-    """Yield the random generator once per round, for at least _AT_LEAST rounds and FUZZ_SECONDS of CPU."""
+def rounds(at_least: int = 2000) -> Iterator[Random]:
+    """Yield the random generator once per round, for `at_least` rounds and FUZZ_SECONDS of CPU."""
     end, random = time.process_time() + _SECONDS, Random(_SEED)
     for number in count():
-        if number >= _AT_LEAST and time.process_time() >= end:
+        if number >= at_least and time.process_time() >= end:
             return
         yield random

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from random import Random
-
 import dns.message
 import dns.rrset
+from tests.fuzz.changes import damaged
 from tests.fuzz.rounds import rounds
 from tests.unit.worker.network.dns.samples import ForwardQuery, answer, web_zone
 
@@ -13,15 +12,6 @@ from swarmnet.core.network.dns_messages import SERVFAIL, Query, alias_response, 
 from swarmnet.core.network.dns_names import View
 
 VIEW = View("web-1", (), (web_zone(),))
-
-
-def damaged(raw: bytes, rng: Random) -> bytes:
-    """Return `raw` with up to five short runs of bytes replaced, removed or inserted."""
-    out = bytearray(raw)
-    for _ in range(rng.randrange(6)):
-        at = rng.randrange(len(out) + 1)
-        out[at : at + rng.randrange(4)] = rng.randbytes(rng.randrange(4))
-    return bytes(out)
 
 
 def test_any_bytes_are_answered_or_ignored() -> None:
