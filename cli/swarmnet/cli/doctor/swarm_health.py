@@ -321,7 +321,7 @@ def _keys(swarm: Swarm, now_s: float) -> Finding:
         waits = f"; a rotation is waiting for {first_few(late)}" if late else ""
         fix = (
             "Start or reconnect that worker, which then gets the current key. Without it, its tasks are "
-            "unreachable on that network. If it is permanently lost, remove it with `swarmnet node rm`."
+            "unreachable on that network."
         )
         return Finding("keys", _first_of(down) + waits, "problem" if is_cut_off else "warning", fix)
     if rotating:
