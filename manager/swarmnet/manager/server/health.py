@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+import grpc
 from grpc_health.v1 import health, health_pb2
 
 from swarmnet.core.errors import SwarmnetError
@@ -22,6 +23,10 @@ class Health(health.aio.HealthServicer):
     async def Check(self, request: health_pb2.HealthCheckRequest, context: Any) -> Any:
         await self._refresh()
         return await super().Check(request, context)
+
+    async def List(self, request: object, context: Any) -> None:
+        # The library's placeholder raises an exception that would be logged as a bug, for any caller.
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "List is not supported: use Check")
 
     async def Watch(self, request: health_pb2.HealthCheckRequest, context: Any) -> None:
         await self._refresh()

@@ -14,6 +14,7 @@ import grpc.aio
 import structlog
 from google.protobuf.message import DecodeError, Message
 
+from swarmnet.client.pipe import PIPELINE
 from swarmnet.core.errors import Internal, SwarmnetError
 from swarmnet.core.status import RENEW, Refusal, refusal_of
 from swarmnet.host.daemon.tracing import TRACING
@@ -143,10 +144,14 @@ class Interceptor(grpc.aio.ServerInterceptor):
         return call
 
     async def _write_responses(self, path: str, responses: Any, stream: StreamContext) -> None:
-        if inspect.isawaitable(responses):  # the handler writes to the context itself
+        if path == PIPELINE:
+            # Each of its calls is authorized. Ending it would lose the responses to applied changes.
             await responses
             return
         with self._serving(path):  # also covers writes that block on a slow reader
+            if inspect.isawaitable(responses):  # the handler writes to the context itself
+                await responses
+                return
             async with aclosing(responses):
                 async for response in responses:
                     await stream.write(response)

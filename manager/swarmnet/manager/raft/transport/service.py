@@ -80,6 +80,10 @@ class RaftService(raft_pb2_grpc.RaftServicer):
             raise PermissionDenied(
                 f"a {caller.role.value} cannot call the Raft service", hint="Call from a manager."
             )
+        if caller.via:  # former managers reach this service too, and could claim to forward for a member
+            raise PermissionDenied(
+                "Raft calls cannot be forwarded", hint="Call with the manager's own certificate."
+            )
         return caller.node_id
 
     def _check_self(self, node_id: str) -> None:
