@@ -42,7 +42,8 @@ def _epoch_secret(scope: str, number: int) -> EpochSecret:
 
 @lru_cache(4096)
 def pair_key(name: str) -> PairKey:
-    return PairKey(SecretBytes(name.encode().ljust(32, b".")))
+    # X25519 ignores the low bits of the first byte, so "a" and "b" would be one key without the prefix.
+    return PairKey(SecretBytes(f".{name}".encode().ljust(32, b".")))
 
 
 @lru_cache(4096)

@@ -18,8 +18,9 @@ from swarmnet.core.network.gossip import messages, signatures
 from swarmnet.core.network.gossip.limits import MAX_INVALID_RUMORS
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.messages import DELTA, FRAME_HEAD_BYTES, Ack, Ping, frame
-from swarmnet.core.network.gossip.seal import Sealer, receiver
+from swarmnet.core.network.gossip.seal import Kind, Sealer, receiver
 from swarmnet.core.network.gossip.signatures import delta_statement, statement
+from swarmnet.core.network.gossip.sync import cluster_body, network_body
 from swarmnet.core.network.gossip.table import Delta, Entry, Row
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -29,7 +30,8 @@ HONEST = ("n000", "n001", "n003")
 
 
 class Forger:
-    def __init__(self, *, paired: bool = True) -> None:
+    def __init__(self, *, paired: bool = True, kind: Kind = Kind.DATAGRAM) -> None:
+        self.kind = kind
         self.cluster = Cluster(7, 4, gossip=paired_epochs(1) if paired else None)
         self.cluster.publish("n001", "10.0.1.3")
         assert self.cluster.converges(3.0)
@@ -44,6 +46,7 @@ class Forger:
         """Return a sealer for the named node, with the network's keys and `key` as its pair key."""
         made = Sealer(name, self.member(name).boot, pair_key=key)
         made._counter = 100_000
+        made.voucher = voucher("n002")
         made.set_epochs(scope_epochs(GOSSIP_SCOPE, 1) if key is None else paired_epochs(1))
         made.set_epochs(scope_epochs(NETWORK, 1))
         for other in HONEST:
@@ -53,7 +56,30 @@ class Forger:
     def send(self, scope: str, body: bytes, sealer: Sealer) -> None:
         for name in ("n000", "n003"):
             node, to = self.cluster.nodes[name], receiver(name, self.member(name).boot)
-            self.cluster.deliver(node, sealer.seal(scope, body, to))
+            if self.kind is Kind.DATAGRAM:
+                self.cluster.deliver(node, sealer.seal(scope, body, to))
+            else:
+                self._sync(name, scope, body, sealer)
+
+    def _sync(self, name: str, scope: str, frames: bytes, sealer: Sealer) -> None:
+        """Send the frames in a sync request, or in the reply to a sync that the named node starts."""
+        node, challenge, ticket = self.cluster.nodes[name], bytes(16), 1
+        core, now = node.core, node.clock.read(self.cluster.now)
+        if self.kind is Kind.SYNC_REPLY:
+            core._syncer.start(scope, sealer._node_id)
+            ticket = core._syncer._last_ticket
+            assert core.sync_begun(ticket, challenge)
+        body = (
+            cluster_body(ticket, 0, [frames])
+            if scope == GOSSIP_SCOPE
+            else network_body(ticket, None, [frames])
+        )
+        if self.kind is Kind.SYNC_REQUEST:
+            core.receive_sync(sealer.seal_request(scope, body, name, challenge), challenge, now)
+        else:
+            reply = sealer.seal_reply(scope, body, receiver(name, self.member(name).boot), challenge)
+            core.sync_answered(ticket, reply, now)
+        self.cluster.settle(node)
 
     def send_rumors(self, *rumors: Rumor) -> None:
         """Send rumors under the forger's own identity, as if relaying them."""
@@ -161,6 +187,22 @@ def a_delta_signed_by_the_forger(forger: Forger) -> None:
     forger.send(NETWORK, frame(DELTA, signed), forger.cluster.nodes["n002"].core._sealer)
 
 
+def an_address_without_the_managers_signature(forger: Forger) -> None:
+    (held,) = forger.row().entries.values()
+    at = held.time + 1000
+    taken = Entry(
+        "n002",
+        "mine",
+        at,
+        replace(held.endpoint, id="mine", node_id="n002", ip=held.endpoint.ip + 1),
+        held.signature,
+    )
+    ((_, encoded),) = messages.delta_frames(Delta("n002", 0, at, (taken,)))
+    raw = encoded[FRAME_HEAD_BYTES:]
+    signed = messages.with_signature(raw, pair_key("n002").sign(delta_statement(NETWORK, raw)))
+    forger.send(NETWORK, frame(DELTA, signed), forger.cluster.nodes["n002"].core._sealer)
+
+
 FORGERIES: list[Callable[[Forger], None]] = [
     impersonation_with_the_common_key,
     impersonation_with_the_forgers_pair_key,
@@ -174,12 +216,14 @@ FORGERIES: list[Callable[[Forger], None]] = [
     an_empty_row,
     an_idle_endpoint,
     a_delta_signed_by_the_forger,
+    an_address_without_the_managers_signature,
 ]
 
 
 @pytest.mark.parametrize("forge", FORGERIES, ids=lambda each: each.__name__)
-def test_impersonation_has_no_effect(forge: Callable[[Forger], None]) -> None:
-    forger = Forger()
+@pytest.mark.parametrize("kind", Kind)
+def test_impersonation_has_no_effect(forge: Callable[[Forger], None], kind: Kind) -> None:
+    forger = Forger(kind=kind)
     before = forger.seen()
     forge(forger)
     assert forger.seen() == before
@@ -189,16 +233,28 @@ def test_impersonation_has_no_effect(forge: Callable[[Forger], None]) -> None:
 
 
 @pytest.mark.parametrize("forge", [another_boot, a_refutation, a_tombstone, an_empty_row])
-def test_forgery_is_detected_without_pair_keys(forge: Callable[[Forger], None]) -> None:
+@pytest.mark.parametrize("kind", Kind)
+def test_forgery_is_detected_without_pair_keys(forge: Callable[[Forger], None], kind: Kind) -> None:
     """The checks can fail: without pair keys, the forgeries work briefly."""
-    forger = Forger(paired=False)
+    forger = Forger(paired=False, kind=kind)
     before = forger.seen()
     forge(forger)
     assert forger.seen() != before
 
 
-def test_invented_member_is_not_added() -> None:
-    forger = Forger()
+@pytest.mark.parametrize("name", ["n001", "n002"])
+def test_sync_is_answered_only_under_the_name_in_the_voucher(name: str) -> None:
+    forger, challenge = Forger(), bytes(16)
+    request = forger.sealer(name, pair_key("n002")).seal_request(
+        GOSSIP_SCOPE, cluster_body(1, 0, []), "n000", challenge
+    )
+    reply = forger.cluster.nodes["n000"].core.receive_sync(request, challenge, forger.cluster.now)
+    assert bool(reply) == (name == "n002")
+
+
+@pytest.mark.parametrize("kind", Kind)
+def test_invented_member_is_not_added(kind: Kind) -> None:
+    forger = Forger(kind=kind)
     ghost = Rumor("ghost", "10.66.1.1:7946", 1, State.ALIVE, boot=1)
     key = PairKey(SecretBytes(b"g" * 32))
     signed = ghost._replace(
@@ -208,8 +264,9 @@ def test_invented_member_is_not_added() -> None:
     assert {m.node_id for m in forger.cluster.nodes["n000"].core.members()} == {*HONEST, "n002"}
 
 
-def test_one_sender_counts_as_one_accuser() -> None:
-    forger = Forger()
+@pytest.mark.parametrize("kind", Kind)
+def test_one_sender_counts_as_one_accuser(kind: Kind) -> None:
+    forger = Forger(kind=kind)
     victim = forger.member("n001")
     forger.send_rumors(
         *(victim.in_state(State.SUSPECT, by=name) for name in ("n003", "n000", "n002", "n009", "n010"))

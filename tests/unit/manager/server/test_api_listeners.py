@@ -18,6 +18,9 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from tests.ports import free_port
 from tests.timeouts import TIMEOUT_S
+from tests.unit.manager.canaries import plant_canaries
+from tests.unit.manager.server.test_access import READS
+from tests.unit.manager.wired_swarm import METHODS, PIPELINED, pipeline, request_for, responses
 from tests.unit.manager_listeners import (
     AS_CLIENT,
     AS_MANAGER,
@@ -112,24 +115,44 @@ def test_readers_may_call_only_rpcs_without_side_effects_or_secrets() -> None:
         assert rpc.roles.reader is (for_operators or rpc.name in FOR_READERS), rpc.path
 
 
-async def test_readers_get_redacted_responses(listeners: Listeners, swarm: MadeUpSwarm) -> None:
-    """Environments and configs may have passwords in them."""
-    swarm.answers.listed_bytes = 9
-    for identity, size in ((AS_CLIENT, 9), (certificate(CallerRole.READER, CLIENT), 0)):
-        async with node_channel(identity, listeners.nodes) as channel:
-            control = control_pb2_grpc.ControlStub(channel)
-            answer = await control.ListConfigs(control_pb2.ListRequest())
-            assert [len(each.data) for each in answer.configs] == [size]
-    error = await refused_removal(node_channel(certificate(CallerRole.READER, CLIENT), listeners.nodes))
-    assert isinstance(error, PermissionDenied)
-    assert swarm.answers.begun == []
+@pytest.fixture(scope="module")
+async def canaries(wired):
+    return await plant_canaries(wired)
 
 
-async def refused_removal(channel: grpc.aio.Channel) -> SwarmnetError | None:
-    async with channel:
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await control_pb2_grpc.ControlStub(channel).RemoveConfig(control_pb2.GetRequest(ref="web"))
-    return said(caught.value)
+async def reads_that_show_secrets(channel, canaries):
+    """Make every call that a reader may make, also in a pipeline. Errors are searched too."""
+    showing = set()
+    async with channel, pipeline(channel) as pipe:
+        for rpc in READS:
+            name, fields = METHODS[rpc].name, METHODS[rpc].input_type.fields_by_name
+            request = request_for(
+                rpc, **canaries.requests.get(name, {"ref": "shop"} if "ref" in fields else {})
+            )
+            try:
+                shown = await responses(channel, rpc, request, is_last=canaries.is_last)
+                if rpc in PIPELINED:
+                    shown.append(await pipe.call(name, request))
+            except SwarmnetError as error:
+                if name not in UNANSWERED:
+                    raise
+                shown = [str(error).encode()]
+            if any(secret in each for each in shown for secret in canaries.secrets):
+                showing.add(name)
+    return showing
+
+
+UNANSWERED = {"GetVolume", "CheckPolicy", "ListFlows", "ListServiceFlows"}
+"""The reads that fail in the canaries' swarm, which has no worker or policy."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("at", ["leader", "follower"])
+@pytest.mark.parametrize("kind", ["operator", "reader", "ci"])
+async def test_no_response_to_a_reader_has_a_secret(wired, canaries, kind, at):
+    to_operators = {"GetConfig", "GetService", "ListServices", "GetTask", "ListTasks", "Watch"}
+    showing = await reads_that_show_secrets(wired.connect(await wired.caller(kind), at), canaries)
+    assert showing == (to_operators if kind == "operator" else set())
 
 
 async def test_the_certificate_is_the_identity(listeners: Listeners, swarm: MadeUpSwarm) -> None:

@@ -4,15 +4,16 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.sim.cluster import scope_epochs
+from tests.sim.cluster import pair_key, paired_epochs, scope_epochs, shared_verifier, voucher
 
 from swarmnet.core.network.gossip.limits import MAX_BOOTS, MAX_CHANNELS
 from swarmnet.core.network.gossip.pairing import COMMON, PAIRED, gossip_cipher
-from swarmnet.core.network.gossip.seal import OVERHEAD_BYTES, Refusal, Refused, Sealer, receiver
+from swarmnet.core.network.gossip.seal import OVERHEAD_BYTES, Kind, Refusal, Refused, Sealer, receiver
 from swarmnet.core.network.keys.derivation import Derivation, EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.replay import WINDOW
+from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
 
 SCOPE = "gossip"
@@ -268,3 +269,109 @@ def test_junk_is_refused(junk: bytes) -> None:
 @pytest.mark.parametrize("length", [0, 1, 28, 43])
 def test_truncated_message_is_malformed(length: int) -> None:
     assert refusal(sealer("b"), sealed(sealer("a"))[:length]) is Refusal.MALFORMED
+
+
+# Each promise for every kind of message
+
+every_kind = pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.name.lower())
+
+
+def paired(node_id, boot=1, *, keys_of=""):
+    """Return a sealer like `sealer` does, but with the pair key and voucher of `keys_of`, or its own."""
+    made = Sealer(node_id, boot, pair_key=pair_key(keys_of or node_id), vouched=shared_verifier.vouched)
+    made.voucher = voucher(keys_of or node_id)
+    made.set_epochs(paired_epochs(1))
+    for other in "abc":
+        made.add_member(other, 1, pair_key(other).public)
+    return made
+
+
+both_forms = pytest.mark.parametrize("make", [sealer, paired], ids=["common", "paired"])
+
+
+def send(kind, sender):
+    """Seal a message for b."""
+    return {
+        Kind.DATAGRAM: lambda: sealed(sender),
+        Kind.SYNC_REQUEST: lambda: sender.seal_request(SCOPE, b"body", "b", CHALLENGE),
+        Kind.SYNC_REPLY: lambda: sender.seal_reply(SCOPE, b"body", receiver("b", 1), CHALLENGE),
+    }[kind]()
+
+
+def accepts(kind, opener, message, challenge=CHALLENGE):
+    """Report whether a message from a is accepted."""
+    try:
+        opened = {
+            Kind.DATAGRAM: lambda: opener.open(message),
+            Kind.SYNC_REQUEST: lambda: opener.open_request(message, challenge),
+            Kind.SYNC_REPLY: lambda: opener.open_reply(message, "a", challenge),
+        }[kind]()
+    except Refused:
+        return False
+    assert (opened.sender, opened.body) == ("a", b"body")
+    assert opened.paired == bool(opener.voucher)
+    return True
+
+
+@both_forms
+def test_no_nonce_repeats_across_datagrams_syncs_and_restarts(make):
+    headers = []
+    for sender in (make("a", 1), make("a", 2)):
+        for kind in (*Kind, *reversed(Kind)):
+            for message in (send(kind, sender), send(kind, sender)):
+                headers.append(message[1 + message[0] :] if kind is Kind.SYNC_REQUEST else message)
+            headers += sender.seal_for_all(SCOPE, b"body", [receiver("b", 1)]).values()
+            sender.set_epochs(sender.epochs(SCOPE))
+    assert len({each[16:28] for each in headers}) == len(headers)
+
+
+@every_kind
+@both_forms
+def test_every_byte_is_authenticated_and_the_body_is_hidden(make, kind):
+    message, opener = send(kind, make("a")), make("b")
+    assert b"body" not in message
+    for at in range(len(message)):
+        assert not accepts(kind, opener, message[:at] + bytes([message[at] ^ 1]) + message[at + 1 :]), at
+    assert accepts(kind, opener, message)
+
+
+@every_kind
+@both_forms
+def test_message_is_accepted_once_by_its_receiver_and_as_its_kind(make, kind):
+    message, opener = send(kind, make("a")), make("b")
+    assert not any(accepts(kind, make(other), message) for other in "ac")
+    assert {each for each in Kind if accepts(each, opener, message)} == {kind}
+    assert not accepts(kind, opener, message, b"next connection.")
+    if kind is not Kind.SYNC_REQUEST:  # its sender may not know the boot id, and relies on the challenge
+        assert not accepts(kind, make("b", 2), message)
+
+
+@every_kind
+def test_message_of_a_retired_epoch_is_refused(kind):
+    sender, opener = paired("a"), paired("b")
+    assert accepts(kind, opener, send(kind, sender))
+    opener.set_epochs(paired_epochs(2))
+    assert not accepts(kind, opener, send(kind, sender))
+
+
+@every_kind
+def test_paired_node_refuses_the_key_that_all_members_have(kind):
+    assert not accepts(kind, paired("b"), send(kind, sealer("a")))
+
+
+VOUCHERS = {
+    "its own": voucher("c"),
+    "the victim's": voucher("a"),
+    "self-signed": vouch(SecretBytes(b"c" * 32), "a", pair_key("c").public, pair_key("c").signing_key),
+    "its keys with the victim's signature": voucher("c")[:64] + voucher("a")[64:],
+}
+
+
+@every_kind
+@pytest.mark.parametrize("shown", VOUCHERS)
+def test_member_cannot_pose_as_another_or_replace_its_pair_key(kind, shown):
+    impostor, opener = paired("a", keys_of="c"), paired("b")
+    impostor.voucher = VOUCHERS[shown]
+    assert not accepts(kind, opener, send(kind, impostor))
+    assert not accepts(Kind.DATAGRAM, opener, sealed(impostor))
+    assert accepts(Kind.DATAGRAM, opener, sealed(paired("a")))

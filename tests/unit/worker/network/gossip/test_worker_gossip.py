@@ -220,3 +220,13 @@ async def test_unresponsive_peer_is_reported_before_its_endpoints_are_dropped(tr
     await trio.nodes["a"].stop()
     await trio.changes["b"].until(lambda: "a" in trio.nodes["b"].unresponsive() or trio.knows("b"))
     assert trio.knows("b", "10.0.1.3")
+
+
+async def test_each_sync_gets_a_new_challenge_and_each_start_a_new_boot_id(trio: Trio) -> None:
+    challenges = set()
+    for _ in range(3):
+        reader, writer = await asyncio.open_connection(*trio.addresses["a"].split(":"))
+        challenges.add(await reader.readexactly(CHALLENGE_BYTES))
+        writer.transport.abort()
+    assert len(challenges) == 3
+    assert trio.nodes["a"].members()[0].boot != Trio().nodes["a"].members()[0].boot
