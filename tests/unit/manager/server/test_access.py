@@ -128,8 +128,9 @@ def test_every_role_of_the_api_has_expectations():
 @pytest.mark.parametrize("kind", [*ALLOWED, *REVOKED])
 async def test_each_caller_reaches_only_its_rpcs(wired, kind, at):
     identity, expected = await wired.caller(kind), (ALLOWED | REVOKED)[kind]
+    rpcs = CALLS if kind in ALLOWED else ALLOWED[kind.split()[-1]]  # its role already refuses the others
     async with wired.connect(identity, at) as channel:
-        assert await admitted(channel, identity) == expected
+        assert await admitted(channel, identity, rpcs=rpcs) == expected
         assert await admitted_in_pipeline(channel) == expected & PIPELINED
 
 
@@ -178,7 +179,7 @@ def metadata_of(claim):
 )
 async def test_only_a_current_manager_can_speak_for_another_caller(wired, kind):
     async with wired.connect(await wired.caller(kind), "leader") as channel:
-        assert not await admitted(channel, metadata=metadata_of(ROOT))
+        assert not await admitted(channel, rpcs=CALLS - PIPELINED, metadata=metadata_of(ROOT))
         assert not await admitted_in_pipeline(channel, ROOT)
         for role in ("manager", "worker"):
             claim = claim_of(other := await wired.caller(role))
