@@ -78,8 +78,15 @@ def _unguarded(testbed: Testbed) -> None:
     flush(testbed, *_EVERYTHING)
 
 
-def _without_gate(testbed: Testbed) -> None:
+def _only_gate(testbed: Testbed) -> None:
+    """Flush the firewalls, and unbind the plain network, which would drop a task's frames to its own host."""
     flush(testbed, *_FILTERS)
+    enter = "nsenter", f"--net={testbed.w2.datapath.network_namespace(P.id)}"
+    subprocess.run([*enter, "ip", "link", "set", "vx0", "type", "vxlan", "nolearning"], check=True)
+
+
+def _without_gate(testbed: Testbed) -> None:
+    _only_gate(testbed)
     testbed.w2.here(partial(subprocess.run, ["tc", "qdisc", "del", "dev", EGRESS, "clsact"], check=True))
 
 
@@ -197,7 +204,7 @@ EGRESS_ROWS: Final = (
         "task's egress, the firewall flushed, plain network",
         partial(attacks.through_egress, nets=(P,)),
         network="plain",
-        sabotage=lambda testbed: flush(testbed, *_FILTERS),
+        sabotage=_only_gate,
         renew=True,
     ),
     Row(
@@ -261,7 +268,6 @@ PLAIN: Final = (
     Row(
         "plaintext VXLAN, own address",
         partial(attacks.in_plaintext, net=P, spoofed=False),
-        Expected.OPEN,
         network="plain",
     ),
     Row(

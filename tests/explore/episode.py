@@ -60,6 +60,7 @@ INVARIANTS: Final = (
     packets.balancers_use_every_backend,
     balancing.balancers_are_even,
     kernel.interfaces_match_networks,
+    kernel.addresses_are_bound_to_their_nodes,
     kernel.hosts_keep_their_timeouts,
     reports.policy_check_is_true,
     bystanders.bystanders_keep_running,

@@ -123,10 +123,10 @@ def test_missing_lock_support_is_logged_for_encrypted_networks(
 ) -> None:
     """Only encrypted networks promise that nodes cannot impersonate each other."""
     host = lab.host("w1")
-    for number, (locks, bound) in enumerate(((True, True), (False, False), (False, True)), 1):
+    for number, (locks, encrypted) in enumerate(((True, True), (False, False), (False, True)), 1):
         if not locks:
             disable_port_locking(monkeypatch)
-        links = NetworkLinks(VNI + number, PORT + number, host.address, 1400, bound=bound)
+        links = NetworkLinks(VNI + number, PORT + number, host.address, 1400, checksum=not encrypted)
         with capture_logs() as logs:
             host.run(host.datapath._run(host.datapath._writer.links.build_network, f"sn-{number}", links))
-        assert ["Linux 5.18" in each["reason"] for each in logs] == [True] * (bound and not locks)
+        assert ["Linux 5.18" in each["reason"] for each in logs] == [True] * (encrypted and not locks)

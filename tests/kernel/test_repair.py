@@ -103,7 +103,12 @@ LINKS = (
     port("ingress", "$shop", "flood on", "isolated off"),
     port("ingress", "$mesh", "isolated on"),
     port("host", "$shop", "isolated off", "locked off"),
-    kind("ingress", "ip -d link show vx0 | grep 'vxlan id'", "ip link set vx0 type vxlan ageing 300"),
+    kind(
+        "ingress",
+        "ip -d link show vx0 | grep 'vxlan id'",
+        "ip link set vx0 type vxlan ageing 300",
+        "ip link set vx0 type vxlan nolearning",
+    ),
     kind("host", "ip link show sn-egress | grep ether", "ip link set sn-egress address 02:00:00:00:00:09"),
     kind("shop", "ip link show eth0", "ip link del eth0", "ip link set eth0 address 02:00:00:00:00:09"),
     kind("shop", "ip link show lo", "ip link set lo down"),

@@ -15,6 +15,8 @@ from tests.explore.model.access import within
 from tests.explore.model.history import mtu_range
 from tests.explore.model.state import Endpoint
 
+from swarmnet.api.v1 import control_pb2 as control
+
 _KERNEL_STATE: Final = """
     exec 2>/dev/null; set +e
     ip -o link; ip route show table all; ip rule; ip neigh show nud permanent; ip -o xfrm policy
@@ -32,6 +34,12 @@ The isolation table belongs to the egress bridge and stays, with its early exit 
 _EXPIRING: Final = re.compile(r"ct count over|limit rate .* timeout")
 """A quota's counters, which packets create and the kernel removes."""
 _CLEAN_UP_S: Final = 20
+_TUNNELS: Final = """
+    for each in /run/swarmnet/netns/sn-*; do nsenter --net=$each ip -d -j link show type vxlan || true; done
+"""
+_ENCRYPTED_PORTS: Final = range(20000, 24096)
+_BINDING_S, _REBINDING_S = 25, 70
+"""The waits for a first probe, and after a router has used another address (docs/network-reference.md)."""
 
 
 def interfaces_match_networks(evidence: Evidence) -> Iterator[str]:
@@ -62,6 +70,30 @@ def _flaws(evidence: Evidence, endpoint: Endpoint) -> Iterator[str]:
         allowed = mtu_range(evidence.steps, evidence.round.model.ingress, endpoint.host)
         if mtus.get(address) not in allowed:
             yield f"{endpoint} has MTU {mtus.get(address)} on ingress, not {allowed[0]} to {allowed[-1]}"
+
+
+def addresses_are_bound_to_their_nodes(evidence: Evidence) -> Iterator[str]:
+    """Every tunnel accepts an address only from its node; a plain one only once no old daemon is left.
+
+    A VXLAN device checks that while it learns. With a router, only a policy requires it.
+    """
+    swarm = evidence.swarm
+    networks = swarm.api.ListNetworks(control.ListRequest()).networks if swarm.model.setup.router else ()
+    policed = {name for name, each in swarm.model.networks.items() if each.policy != "off"}
+    optional = {each.vni for each in networks if not each.encrypted and each.name not in policed}
+
+    def mismatches() -> Iterator[str]:
+        for host in swarm.model.setup.workers:
+            links = (e for line in swarm.shell(host, _TUNNELS).splitlines() for e in json.loads(line) if e)
+            for vxlan in (each["linkinfo"]["info_data"] for each in links):
+                if vxlan["id"] in optional:
+                    continue
+                evidence.counts["tunnels checked for their binding"] += 1
+                if vxlan["learning"] != (vxlan["port"] in _ENCRYPTED_PORTS or not swarm.model.outdated):
+                    yield f"VNI {vxlan['id']} is {'bound' if vxlan['learning'] else 'unbound'} on {host}"
+
+    limit_s = _REBINDING_S if swarm.model.setup.router else _BINDING_S
+    yield from evidence.lasting(lambda: list(mismatches()), limit_s)
 
 
 def hosts_keep_their_timeouts(evidence: Evidence) -> Iterator[str]:

@@ -114,6 +114,7 @@ def split_assignment(
         skipped={each.scope: frozenset(each.skipped) for each in assignment.keys if each.skipped},
         mtu_exempt=_mtu_exempt(assignment),
         vxlan_port=assignment.data_path_port or PLAIN_VXLAN_PORT,
+        binds_plain=assignment.cluster_version >= Feature.BOUND_PLAIN.since,
         has_steps=assignment.cluster_version >= Feature.NETWORK_STEPS.since,
     )
     tasks = TaskAssignment(

@@ -22,6 +22,7 @@ from swarmnet.worker.host_address import remember
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.keys import epoch_pair_keys
 from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
+from swarmnet.worker.network.paths import binding
 from swarmnet.worker.session.addresses import KnownManagers
 
 
@@ -94,6 +95,7 @@ class MembershipFiles:
         remote_endpoints.erase(config.endpoints)
         config.names.unlink(missing_ok=True)
         config.paths.unlink(missing_ok=True)
+        binding.file_beside(config.paths).unlink(missing_ok=True)
         if not comes_back:
             config.retired_epochs.unlink(missing_ok=True)
             config.switched_networks.unlink(missing_ok=True)

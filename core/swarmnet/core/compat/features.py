@@ -68,6 +68,7 @@ class Feature(Enum):
     IMAGE_UPDATERS = V0_6, Needs.MANAGERS, "a client that only updates images"
     INSTANT_ROTATIONS = V0_6, Needs.ALL_NODES, "events give the reason for an unused network's rotation"
     STATE_FORMAT_6 = V0_7, Needs.ALL_NODES, "0.6.0 refuses managers' directories and backups"
+    BOUND_PLAIN = V0_7, Needs.ALL_NODES, "unencrypted networks bind an address to its node"
     DEFERRED_REASONS = V0_7, Needs.ALL_NODES, "events give the reason for a deferred instant rotation"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:

@@ -28,7 +28,9 @@ class Worker:
 
     def __init__(self, file):
         self.reports = [[]]
-        self.sockets = Mock(listen=AsyncMock(side_effect=frozenset), receive=list)
+        self.sockets = Mock(
+            listen=AsyncMock(side_effect=frozenset), receive=list, sources=AsyncMock(return_value=[])
+        )
         self.underlay_mtu = AsyncMock(return_value=1500)
         self.prober = Prober(
             self.sockets,

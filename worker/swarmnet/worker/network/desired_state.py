@@ -54,6 +54,7 @@ def desired_networks(
                 lanes=tuple(network.lane_indices),
                 was_plain=network.encrypted and network.HasField("encrypted_at"),
                 name=network.name,
+                binds_plain=assignment.binds_plain,
             )
         )
     return tuple(networks)

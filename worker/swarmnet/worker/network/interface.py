@@ -128,6 +128,8 @@ class NetworkAssignment:
     """True if the managers change a network's MTU in steps."""
     inventory_tag: int = 0
     """The managers' tag, which the report of this node's networks repeats."""
+    binds_plain: bool = False
+    """True once no release can return that would recreate a bound plain device. Never in store mode."""
 
 
 @dataclass(frozen=True, slots=True)

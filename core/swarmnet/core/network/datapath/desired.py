@@ -157,6 +157,7 @@ class DesiredNetwork:
     step        the number to acknowledge once all this is in the kernel (steps.py)
     lanes       for each lane, the index that its SPIs have in place of the network's
     was_plain   it was encrypted while it ran, and the managers know of no node that has missed that
+    binds_plain its plain tunnel, like any encrypted one, accepts a MAC only from the address of its node
     """
 
     id: str
@@ -179,6 +180,7 @@ class DesiredNetwork:
     lanes: tuple[int, ...] = ()
     was_plain: bool = False
     name: str = ""
+    binds_plain: bool = True
 
     @property
     def is_preparing(self) -> bool:

@@ -59,8 +59,8 @@ class NetworkLinks:
     """The settings of a network's bridge and VXLAN device. `local` is the tunnel's source address.
 
     Encrypted networks have no UDP `checksum`: ESP already authenticates the packet, and the checksum would
-    not survive NAT. They are also `bound`: a MAC is accepted only from its own node. That needs ESP, because
-    on a plain network any host can forge a node's address.
+    not survive NAT. A `bound` device accepts a MAC only from its own node. An encrypted device is always
+    bound, so of two devices, the flag describes the plain one (paths/sources.py).
 
     `plain_port` is that of a further, plain device, or 0. `has_second_name` means that a device may be `vx1`.
     """
@@ -70,11 +70,15 @@ class NetworkLinks:
     local: str
     mtu: int
     checksum: bool = True
-    bound: bool = False
+    bound: bool = True
     plain_port: int = 0
     has_second_name: bool = field(default=False, compare=False)
     is_ingress: bool = field(default=False, compare=False)
     has_lanes: bool = field(default=False, compare=False)
+
+    @property
+    def encrypted(self) -> bool:
+        return not self.checksum
 
 
 class Via(Enum):
@@ -157,7 +161,7 @@ class LayoutCache:
                 desired.address,
                 mtu,
                 checksum=not network.encrypted,
-                bound=network.encrypted,
+                bound=network.binds_plain or (network.encrypted and not network.plain),
                 plain_port=network.plain.port if network.plain else 0,
                 is_ingress=network.mesh is not None,
                 has_lanes=bool(network.lanes),

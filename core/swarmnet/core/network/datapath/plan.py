@@ -82,6 +82,14 @@ class ResizeNetwork:
 
 
 @dataclass(frozen=True, slots=True)
+class BindNetwork:
+    """A step that changes in place whether a network's VXLAN device, or the plain one of two, is bound."""
+
+    network: str
+    links: NetworkLinks
+
+
+@dataclass(frozen=True, slots=True)
 class ChangeTunnels:
     """A step that adds or removes one of a network's two VXLAN devices, while the other carries traffic."""
 
@@ -170,6 +178,7 @@ Step = (
     | DropSa
     | BuildNetwork
     | ResizeNetwork
+    | BindNetwork
     | ChangeTunnels
     | RemoveNetwork
     | PutForward
@@ -222,11 +231,15 @@ def _secure(wanted: Layout, actual: Layout, outdated: Mapping[SaId, Sa]) -> Iter
 def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
     rebuilt = set()
     for network, links in _new(wanted.networks, actual.networks):
-        if network in actual.networks and replace(actual.networks[network], mtu=links.mtu) == links:
-            yield ResizeNetwork(network, links)
+        old = actual.networks.get(network)
+        if old is not None and replace(old, mtu=links.mtu, bound=links.bound) == links:
+            if old.bound != links.bound:
+                yield BindNetwork(network, links)
+            if old.mtu != links.mtu:
+                yield ResizeNetwork(network, links)
         else:
             rebuilt.add(network)
-            is_kept = network in actual.networks and _share_a_tunnel(actual.networks[network], links)
+            is_kept = old is not None and _share_a_tunnel(old, links)
             yield ChangeTunnels(network, links) if is_kept else BuildNetwork(network, links)
     # Before the forwarding entries, which admit frames from a new mesh sandbox.
     yield from (step for step in _filters(wanted, actual, rebuilt) if step.link == VXLAN)

@@ -11,6 +11,7 @@ from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.layout import Layout
 from swarmnet.core.network.datapath.plan import (
     Balance,
+    BindNetwork,
     BuildEgress,
     BuildNetwork,
     BuildSandbox,
@@ -42,6 +43,7 @@ _DESCRIPTIONS: Final[Mapping[type[Step], str]] = {
     PutFilter: "ingress filter reinstalled",
     BuildNetwork: "bridge or VXLAN device reinstalled",
     ChangeTunnels: "second VXLAN device reinstalled or removed",
+    BindNetwork: "binding of addresses to nodes restored",
     ResizeNetwork: "MTU of the network restored",
     RemoveNetwork: "stray network removed",
     BuildEgress: "egress bridge reinstalled",

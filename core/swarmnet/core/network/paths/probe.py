@@ -13,6 +13,7 @@ GROUP_MAC: Final = bytes.fromhex("0180c200000e")
 ETHERTYPE: Final = 0x88B5
 TAG_BYTES: Final = 8
 _HEAD: Final = struct.Struct("!II6sHIH")
+HEADER_BYTES: Final = _HEAD.size
 _BODY: Final = struct.Struct("!???BBBHHHHHBBH?")
 PAYLOAD_BYTES: Final = TAG_BYTES + _BODY.size
 _BYTES_OF_0_4: Final = PAYLOAD_BYTES - 5

@@ -12,6 +12,7 @@ from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.layout import VXLAN, Layout, NetworkLinks
 from swarmnet.core.network.datapath.plan import (
     Balance,
+    BindNetwork,
     BuildEgress,
     BuildNetwork,
     BuildSandbox,
@@ -140,6 +141,8 @@ class Kernel:
         match step:
             case BuildNetwork() | ResizeNetwork() | ChangeTunnels() | RemoveNetwork():
                 self._network_step(step, outcome)
+            case BindNetwork():
+                self._bind_network(step, outcome)
             case PutFilter():
                 self._put_filter(step, outcome)
             case BuildEgress() | RemoveEgress():
@@ -173,6 +176,12 @@ class Kernel:
             with outcome.recording_errors(owner, "ingress filter"):
                 self._links.put_filter(step.network, step.link, step.code)
                 outcome.actual.filters.setdefault(step.network, {})[step.link] = step.code
+
+    def _bind_network(self, step: BindNetwork, outcome: Outcome) -> None:
+        networks = outcome.actual.networks
+        with outcome.recording_errors(step.network, "network"):
+            self._links.bind_network(step.network, bound=step.links.bound)
+            networks[step.network] = replace(networks[step.network], bound=step.links.bound)
 
     def _network_step(
         self, step: BuildNetwork | ResizeNetwork | ChangeTunnels | RemoveNetwork, outcome: Outcome

@@ -208,7 +208,7 @@ def new_vxlan(
         **{"LOCAL" if family_of(local) == AF_INET else "LOCAL6": local},
         LEARNING=int(bound),
         AGEING=AGEING_S,
-        LIMIT=_ENTRIES_MAX if bound else 0,
+        LIMIT=_ENTRIES_MAX,
         PROXY=1,
         PORT=port,
         PORT_RANGE=dict(zip(("low", "high"), SOURCE_PORTS, strict=True)),
@@ -233,6 +233,12 @@ def new_vxlan_sink(name: str, namespace: int, *, vni: int, local: str, port: int
     info = _info("vxlan", data)
     link = _link_message(up=True, IFNAME=name, MTU=_SINK_MTU, NET_NS_FD=namespace, LINKINFO=info)
     return _message(NEW_LINK, link, CREATE | EXCL)
+
+
+def set_bound(index: int, *, bound: bool) -> Message:
+    """Return the message that changes `bound` (see `new_vxlan`) while the device carries traffic."""
+    info = _info("vxlan", _nested("IFLA_VXLAN_", LEARNING=int(bound)))
+    return _message(NEW_LINK, _link_message(index, LINKINFO=info))
 
 
 def reset_ageing(index: int) -> Message:

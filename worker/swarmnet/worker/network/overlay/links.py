@@ -140,18 +140,20 @@ class Links:
         netlink, options = self._namespaces.netlink(name), tunnels.port_options(wanted)
         present, devices = rt.list_links(netlink), tunnels.wanted_devices(wanted)
         working = tunnels.working(present, _index(netlink, BRIDGE))
-        found = {replace(tunnels.settings_of(each), mtu=wanted.mtu): each for each in working}
-        kept = [found[each] for each in devices if each in found]
+        found = {replace(tunnels.settings_of(each), mtu=wanted.mtu, bound=True): each for each in working}
+        kept = {each: link for each in devices if (link := found.get(replace(each, bound=True)))}
+        names = _names(kept.values())
         for port in (each for each in present.values() if each.kind == "veth"):
             _guard_delivery(netlink, port.index)  # an earlier release's filter is on the first device
         ingress_filter = read_filter(netlink, working[0].index, Direction.IN) if working else b""
-        netlink.execute(
-            *(rt.delete_link(e.index) for e in tunnels.find(netlink) if e.name not in _names(kept))
-        )
-        netlink.execute(*(rt.set_port(each.index, **options) for each in kept))
-        free = (each for each in VXLAN_NAMES if each not in _names(kept))
+        netlink.execute(*(rt.delete_link(e.index) for e in tunnels.find(netlink) if e.name not in names))
+        for each, link in kept.items():
+            netlink.execute(rt.set_port(link.index, **options))
+            if link.learning != each.bound:
+                netlink.execute(rt.set_bound(link.index, bound=each.bound))
+        free = (each for each in VXLAN_NAMES if each not in names)
         for each in devices:
-            if each not in found:
+            if each not in kept:
                 self._add_vxlan(name, next(free), each, options, ingress_filter)
         self.resize_network(name, wanted.mtu)
         self._warn_if_unlocked(name, wanted)
@@ -169,7 +171,7 @@ class Links:
         self._new_vxlan(name, link, wanted)
         self._answer_neighbour_discovery(name, [link])
         port, bridge = _index(netlink, link), _index(netlink, BRIDGE)
-        if wanted.bound and self._splits_batches is not False:
+        if wanted.encrypted and self._splits_batches is not False:
             netlink.execute(rt.split_batches(port, split=True))
         if wanted.has_lanes:
             netlink.execute(rt.route_each_flow(port))
@@ -184,7 +186,7 @@ class Links:
             raise NetlinkError(errno.EADDRINUSE, f"{needed}: find it with `ss -lnup`") from None
 
     def _warn_if_unlocked(self, name: str, wanted: NetworkLinks) -> None:
-        if wanted.bound and not wanted.plain_port and not tunnels.require(self.socket_at(name))[0].locked:
+        if wanted.encrypted and not wanted.plain_port and not tunnels.require(self.socket_at(name))[0].locked:
             log.warning(
                 "a hostile node could spoof the addresses of local containers",
                 network=name,
@@ -224,6 +226,10 @@ class Links:
             if ENCRYPTED_PORT_FIRST <= vxlan.port <= ENCRYPTED_PORT_LAST and vxlan.splits_batches != split:
                 self.socket_at(name).execute(rt.split_batches(vxlan.index, split=split))
         self._splits_batches = split
+
+    def bind_network(self, name: str, *, bound: bool) -> None:
+        netlink = self.socket_at(name)
+        netlink.execute(rt.set_bound(tunnels.require(netlink)[-1].index, bound=bound))
 
     def resize_network(self, name: str, mtu: int) -> None:
         devices = tunnels.require(netlink := self._namespaces.netlink(name))
@@ -492,7 +498,7 @@ class Links:
         if links.has_lanes:  # read again, as the batch size is
             found = _link(netlink, vxlan.name).routes_each_flow
             yield Setting("VXLAN route cache", True, found, _sender(netlink, rt.route_each_flow, vxlan.index))
-        if vxlan.learning:
+        if tunnels.settings_of(vxlan).encrypted:
             split = self._splits_batches is not False
             resize = _sender(netlink, partial(rt.split_batches, split=split), vxlan.index)
             # Read again, because the kernel announces no change of this setting.

@@ -36,14 +36,14 @@ def working(present: Mapping[str, rt.Link], bridge: int) -> list[rt.Link]:
 
 
 def _ordered(devices: Iterable[rt.Link]) -> list[rt.Link]:
-    return sorted(devices, key=lambda each: not each.learning)
+    return sorted(devices, key=lambda each: settings_of(each).encrypted, reverse=True)
 
 
 def wanted_devices(links: NetworkLinks) -> list[NetworkLinks]:
     """Return the settings of each VXLAN device, the plain one of two first, which so gets the first name."""
     main = replace(links, plain_port=0)
     return (
-        [replace(main, port=links.plain_port, checksum=True, bound=False), main]
+        [replace(main, port=links.plain_port, checksum=True), replace(main, bound=True)]
         if links.plain_port
         else [main]
     )
@@ -61,8 +61,9 @@ def links_of(devices: Sequence[rt.Link], present: Mapping[str, rt.Link]) -> Netw
     links = replace(settings_of(devices[0]), has_second_name=VXLAN_NAMES[1] in present)
     if len(devices) == 1:
         return replace(links, plain_port=-1) if present.keys() >= {*VXLAN_NAMES} else links
-    links = replace(links, plain_port=devices[1].port)
-    return links if wanted_devices(links)[0] == settings_of(devices[1]) else replace(links, plain_port=-1)
+    links = replace(links, plain_port=devices[1].port, bound=devices[1].learning)
+    agree = wanted_devices(links) == [settings_of(each) for each in reversed(devices)]
+    return links if agree else replace(links, plain_port=-1)
 
 
 def port_options(links: NetworkLinks) -> dict[str, bool]:
@@ -101,7 +102,9 @@ def read_forwards(
     """
     vias = dict(zip((each.index for each in devices), (Via.MAIN, Via.PLAIN), strict=False))
     vteps = {
-        (each.link, each.mac): each.ip for each in macs if each.link in vias and not each.master and each.ip
+        (each.link, each.mac): each.ip
+        for each in macs
+        if each.link in vias and each.static and not each.master and each.ip
     }
     resolved = {(each.link, each.ip): each.mac for each in arp if each.link in vias and each.static}
     forwards: dict[str, Forward] = {}

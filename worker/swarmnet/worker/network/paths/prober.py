@@ -30,6 +30,7 @@ from swarmnet.core.network.paths.path import TICK_S, Delivery, Findings, Path
 from swarmnet.core.network.paths.peer import PeerPath, Presence
 from swarmnet.core.network.paths.probe import TAG_BYTES, decode, tag
 from swarmnet.host.system.files import replace_file
+from swarmnet.worker.network.paths.binding import Binding, file_beside
 from swarmnet.worker.network.paths.greetings import Greetings
 from swarmnet.worker.network.paths.sockets import Device, ProbeSockets
 from swarmnet.worker.network.paths.traffic import Traffic
@@ -93,6 +94,7 @@ class Prober:
         self._carriers: dict[Device, Carrier] = {}
         self._listening: frozenset[Device] = frozenset()
         self.greetings = Greetings()
+        self._binding = Binding(file_beside(file), behind_nat=behind_nat)
         self._traffic = Traffic(sockets.count_sent)
         self._members: Callable[[], Iterable[Rumor]] = tuple
         self._down: frozenset[str] = frozenset()
@@ -129,14 +131,19 @@ class Prober:
         `greeted` has the IDs of the networks that wait for greetings. The other sets are NetworkAssignment's.
         """
         self._address, self._down = desired.address, down
-        inputs = probed, greeted, [(e.id, e.port, e.plain, e.peers, e.lanes) for e in desired.networks]
+        shapes = [
+            (e.id, e.port, e.plain, e.peers, e.lanes, e.binds_plain, e.policy is None)
+            for e in desired.networks
+        ]
+        inputs = probed, greeted, shapes
         if inputs != self._inputs:
             self._inputs, distinct = inputs, without_stale_peers(desired)
             self.greetings.set_networks(distinct, greeted)
+            self._binding.set_networks(distinct.networks)
             self._set_tunnels(distinct, probed)
         for tunnel in self._tunnels.values():
             tunnel.requested = tunnel.path.fallback
-        networks = desired.networks
+        networks = tuple(map(self._binding.adjust, desired.networks))
         if self._results:
             networks = tuple(self._with_results(each, mtu_exempt) for each in networks)
         return replace(desired, networks=networks, gossip_port=self._gossip_port)
@@ -181,6 +188,8 @@ class Prober:
     async def tick(self) -> None:
         """Read the probes that have arrived, send those that are due, and publish any changes."""
         self._ticks += 1
+        if self._inputs is not None and await self._binding.tick(self._by_tag, self._sockets):
+            self._wake()
         changed = await self._refresh()
         for payload in self._sockets.receive():
             if (sender := self._by_tag.get(payload[:TAG_BYTES])) and (probe := decode(payload)):

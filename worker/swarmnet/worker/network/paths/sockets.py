@@ -1,4 +1,4 @@
-"""The sockets of path probes: UDP senders on the host, and a receiver on each network's VXLAN device."""
+"""The sockets of path probes: UDP senders and a tap on the host, and a receiver on each VXLAN device."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import structlog
 
 from swarmnet.core.network.datapath import frames as bpf
 from swarmnet.core.network.datapath.xfrm import ANY, ANY_V6, Action, Direction, Policy
-from swarmnet.core.network.paths.probe import ETHERTYPE, PAYLOAD_BYTES
+from swarmnet.core.network.paths.probe import ETHERTYPE, HEADER_BYTES, PAYLOAD_BYTES, TAG_BYTES
 from swarmnet.host.system.socket_filter import attach_filter
 from swarmnet.worker.network.gossip.datagrams import PMTUDISC_PROBE, never_fragment
 from swarmnet.worker.network.ipsec.mappings import Mappings
@@ -29,6 +29,8 @@ log = structlog.get_logger()
 
 _SO_NO_CHECK, _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 11, 32, 33
 _IP_XFRM_POLICY, _IPV6_XFRM_POLICY, _UDP_NO_CHECK6_TX = 17, 35, 101
+_SOL_PACKET, _PACKET_IGNORE_OUTGOING, _EVERY_PROTOCOL = 263, 23, socket.htons(3)
+_IPV4_WITHOUT_OPTIONS: Final = 0x45
 _POLICY_INFO_BYTES: Final = 168
 _BUFFER_BYTES: Final = 1 << 23
 _MAX_READS: Final = 8192
@@ -63,6 +65,7 @@ class ProbeSockets:
         self._broken: set[socket.socket] = set()
         self._poll = select.poll()
         self._mappings: Mappings | None = None
+        self._tap: socket.socket | None = None
         self._last_error = ""
 
     async def listen(self, devices: Collection[Device]) -> frozenset[Device]:
@@ -103,6 +106,30 @@ class ProbeSockets:
                 self._broken.add(receiver)
         return payloads
 
+    async def sources(self, *, is_wanted: bool) -> list[tuple[bytes, bytes]] | None:
+        """Return the tag and packed source address of each new plain probe, or None if they cannot be seen.
+
+        A VXLAN device hides the source, so this listens on the host, for as long as that `is_wanted`.
+        """
+        if not is_wanted:
+            if (tap := self._tap) is not None:
+                self._tap = None
+                await asyncio.to_thread(tap.close)
+            return []
+        found = []
+        try:
+            self._tap = self._tap or _open_tap()
+            for _ in range(_MAX_READS):
+                packet = self._tap.recv(128)
+                source = packet[12:16] if _IPV4_WITHOUT_OPTIONS in packet[:1] else packet[8:24]
+                found.append((packet[-TAG_BYTES:], source))
+        except BlockingIOError:
+            pass
+        except OSError as error:
+            self._warn(error)
+            return None
+        return found
+
     def count_sent(self, network_id: str) -> int | None:
         return count_sent(self._namespace_of(network_id))
 
@@ -131,6 +158,9 @@ class ProbeSockets:
 
     def close(self) -> None:
         self.keep_senders(())
+        if self._tap is not None:
+            self._tap.close()
+            self._tap = None
         if self._mappings is not None:
             self._mappings.close()
             self._mappings = None
@@ -166,6 +196,38 @@ def _open_receiver(namespace: Path, port: int) -> socket.socket:
         sock.bind((name, ETHERTYPE))
         on_error.pop_all()
         return sock
+
+
+def _open_tap() -> socket.socket:
+    """Open a socket for the probes that reach the host. A raw UDP socket would clone every datagram."""
+    program: tuple[bpf.Line, ...] = (
+        bpf.Step(bpf.BYTE, 0),
+        bpf.Step(bpf.EQUAL, _IPV4_WITHOUT_OPTIONS, no="ipv6"),
+        *_keep_probe(protocol_at=9, vxlan_at=28),
+        "ipv6",
+        *_keep_probe(protocol_at=6, vxlan_at=48),
+        "other",
+        bpf.Step(bpf.RETURN, 0),
+    )
+    with ExitStack() as on_error:
+        sock = on_error.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, _EVERY_PROTOCOL))
+        sock.setblocking(False)
+        sock.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+        _enlarge(sock, socket.SO_RCVBUF, _SO_RCVBUFFORCE)
+        attach_filter(sock, bpf.assemble(program))
+        on_error.pop_all()
+        return sock
+
+
+def _keep_probe(*, protocol_at: int, vxlan_at: int) -> tuple[bpf.Step, ...]:
+    """Return instructions that keep a probe's IP packet up to the end of its tag, or jump to "other"."""
+    return (
+        bpf.Step(bpf.BYTE, protocol_at),
+        bpf.Step(bpf.EQUAL, socket.IPPROTO_UDP, no="other"),
+        bpf.Step(bpf.HALF, vxlan_at + HEADER_BYTES - 2),
+        bpf.Step(bpf.EQUAL, ETHERTYPE, no="other"),
+        bpf.Step(bpf.RETURN, vxlan_at + HEADER_BYTES + TAG_BYTES),
+    )
 
 
 def _open_sender(sender: Sender) -> socket.socket:
