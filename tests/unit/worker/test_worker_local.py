@@ -17,9 +17,10 @@ from typing import Any, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 import pytest
+from tests.power import Power, write_tree
 from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import CLUSTER, WORKER, StandIn, assignment, running
-from tests.unit.worker.test_worker_agent import Gossip, Kernel
+from tests.unit.worker.test_worker_agent import NET, Gossip, Kernel, assigned, task
 from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
@@ -101,7 +102,7 @@ class QuietKernel(Kernel):
         raise FileNotFoundError(task_id)
 
     async def underlay_mtu(self, address: str) -> int | None:
-        raise AssertionError(address)
+        return 1500
 
     async def tunnels(self) -> tuple[NetworkTunnels, ...]:
         return ()
@@ -498,3 +499,55 @@ async def test_control_api_is_refused_with_not_a_manager(host: Host) -> None:
         async with refused(NotAManager, NOT_A_MANAGER):
             async for _ in stub.Watch(control_pb2.WatchRequest()):
                 pass
+
+
+def with_network(manager, *, epoch=1, encrypted=True):
+    """Return an assignment with the network NET, one key for it, and no task."""
+    made = assigned(task(NET), encrypted=encrypted)
+    made.ClearField("tasks")
+    made.keys[1].epochs[0].number = epoch
+    made.managers.extend(assignment(manager).managers)
+    return made
+
+
+async def first_applied(host, manager, sent):
+    """Start the worker without its saved assignment, send `sent`, and return the kernel's network."""
+    (host.config.run_dir / "assignment").unlink(missing_ok=True)
+    async with host.up():
+        (await manager.stream()).assign(sent)
+        await until(lambda: host.kernel.desired)
+    return host.kernel.desired[0].networks[0]
+
+
+@pytest.fixture
+async def cut_power(host, manager, monkeypatch):
+    """Join, and return a function that resets the disk to its durable state at the next kernel change."""
+    async with host.up() as stub:
+        await join(stub, manager)
+    power, durable, apply = Power(host.config.state_dir, monkeypatch), [], QuietKernel.apply
+    power.sync_all()
+
+    async def observed(kernel, desired):
+        durable.append(power.survivors())
+        return await apply(kernel, desired)
+
+    def cut():
+        shutil.rmtree(host.config.state_dir)
+        write_tree(host.config.state_dir, durable[0])
+
+    monkeypatch.setattr(QuietKernel, "apply", observed)
+    return cut
+
+
+async def test_switch_to_esp_is_durable_before_the_kernel_sends_it(host, manager, cut_power):
+    plain, switched = (with_network(manager, encrypted=False) for _ in range(2))
+    switched.networks[0].network.encrypting.phase = types.ROTATION_PHASE_SWITCH
+    before = await first_applied(host, manager, switched)
+    cut_power()
+    assert await first_applied(host, manager, plain) == before
+
+
+async def test_retirement_is_durable_before_the_kernel_drops_the_key(host, manager, cut_power):
+    assert (await first_applied(host, manager, with_network(manager, epoch=2))).epochs.numbers() == (2,)
+    cut_power()
+    assert (await first_applied(host, manager, with_network(manager, epoch=1))).epochs.numbers() == ()

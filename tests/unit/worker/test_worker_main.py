@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import base64
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from tests.unit.fake_addresses import FakeAddresses
 
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.worker import command
 from swarmnet.worker.command import config_of
 
@@ -100,3 +104,52 @@ def test_invalid_options_exit_with_one_error(
     with pytest.raises(SystemExit) as caught:
         command.main(parsed(tmp_path, "--advertise-addr", "192.0.2.7", *more))
     assert str(caught.value.code).startswith(f"swarmnet-worker: {text}")
+
+
+REPORT_AT_EXIT = """
+import atexit, ctypes, os
+from swarmnet.%s.main import main
+
+dumpable = lambda: ctypes.CDLL(None).prctl(3, 0, 0, 0, 0)
+atexit.register(lambda: print(f"dumpable={dumpable()} umask={os.umask(0):o}", os.getenv("PYTHONMALLOC")))
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("daemon", "settings"), [("worker", "dumpable=0 umask=77 malloc"), ("manager", "dumpable=0")]
+)
+def test_process_is_protected_before_it_reads_its_options(daemon, settings):
+    command = [sys.executable, "-c", REPORT_AT_EXIT % daemon, "--help"]
+    assert subprocess.check_output(command, text=True, umask=0).splitlines()[-1].startswith(settings)
+
+
+def test_store_keys_need_a_client_certificate_and_a_private_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(command, "check_client", lambda _: None)
+    monkeypatch.setattr("swarmnet.worker.network.kvstore.stores.address.Tls.context", lambda _: None)
+    (file := tmp_path / "keys").write_bytes(base64.b64encode(b"k" * 32))
+    store = [
+        "--advertise-addr=192.0.2.7",
+        "--cluster-store=etcd://127.0.0.1:2379",
+        f"--cluster-store-keys={file}",
+    ]
+    tls = [f"--cluster-store-opt=kv.{each}file={file}" for each in ("cacert", "cert", "key")]
+
+    def keys(mode, *more):
+        file.chmod(mode)
+        return config_of(command.parser().parse_args(parsed(tmp_path, *store, *more))).cluster_store_keys
+
+    assert [each.reveal() for each in keys(0o600, *tls)] == [b"k" * 32]
+    with pytest.raises(InvalidArgument, match="requires TLS with a client certificate"):
+        keys(0o600, tls[0])
+    for mode in (0o640, 0o604):
+        with pytest.raises(FailedPrecondition, match="accessible to other users"):
+            keys(mode, *tls)
+
+
+def test_state_of_a_newer_release_is_refused(tmp_path):
+    (tmp_path / "state").mkdir()
+    (tmp_path / "state/release.json").write_text('{"format": 999, "release": "99.0"}')
+    with pytest.raises(FailedPrecondition, match="format 999"):
+        config_of(command.parser().parse_args(parsed(tmp_path, "--advertise-addr", "192.0.2.7")))

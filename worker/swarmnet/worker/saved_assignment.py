@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1.dispatcher_pb2 import Assignment
 from swarmnet.host.system.boot import is_in_memory
-from swarmnet.host.system.files import replace_file
+from swarmnet.host.system.files import remove_file, replace_file
 
 log = structlog.get_logger()
 
@@ -53,8 +53,7 @@ class SavedAssignment:
 
 def erase(run_dir: Path) -> None:
     """Delete the saved assignment, and any partly written one."""
-    for path in (_path(run_dir), _path(run_dir).with_suffix(".new")):
-        path.unlink(missing_ok=True)
+    remove_file(_path(run_dir))
 
 
 def _path(run_dir: Path) -> Path:

@@ -14,7 +14,7 @@ from swarmnet.core.compat.features import state_format
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.daemon.manual import page
-from swarmnet.host.system.files import replace_file
+from swarmnet.host.system.files import replace_file, sync_folder
 
 STATE_FORMAT: Final = state_format(CURRENT)
 """The newest format that this release reads. A directory has format 1 until `set_format` changes it."""
@@ -30,9 +30,12 @@ def prepare(directory: Path, kind: str, mode: int, daemon: str, *, may_be_full: 
     """
     probe = directory / f".writable.{os.getpid()}"
     try:
+        missing = [each for each in (directory, *directory.parents) if not each.exists()]
         directory.mkdir(mode=mode, parents=True, exist_ok=True)
         if kind == "state":
             directory.chmod(mode)
+            for each in missing:
+                sync_folder(each.parent)
         probe.touch()
         probe.unlink()
     except OSError as error:

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 from swarmnet.core.errors import Internal
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.node.identity import Identity
-from swarmnet.host.system.files import replace_file, sync_folder
+from swarmnet.host.system.files import remove_file, replace_file, sync_folder
 
 _KEY: Final = "node.key"
 _NEXT_KEY: Final = "node.key.next"
@@ -96,7 +96,7 @@ class IdentityFiles:
     def erase(self) -> None:
         """Delete the identity files, starting with the private key."""
         for name in (_KEY, _NEXT_KEY, "node.pem", "root.pem", _PORTS):
-            (self.folder / name).unlink(missing_ok=True)
+            remove_file(self.folder / name)
         if self.folder.exists():
             sync_folder(self.folder)
 

@@ -12,7 +12,7 @@ def replace_file(path: Path, data: bytes, *, durable: bool = True) -> None:
     If `durable`, sync the file and its directories, so that the new content survives a power loss. Otherwise
     the old content may reappear after one.
     """
-    temporary = path.with_name(path.name + ".new")
+    temporary = _temporary_of(path)
     if durable:
         make_folder(path.parent)
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -24,6 +24,16 @@ def replace_file(path: Path, data: bytes, *, durable: bool = True) -> None:
     temporary.replace(path)
     if durable:
         sync_folder(path.parent)
+
+
+def remove_file(path: Path) -> None:
+    """Delete a file if it exists, and the copy that an interrupted `replace_file` may have left."""
+    for each in (path, _temporary_of(path)):
+        each.unlink(missing_ok=True)
+
+
+def _temporary_of(path: Path) -> Path:
+    return path.with_name(path.name + ".new")
 
 
 def make_folder(path: Path) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
+from tests.power import Power
 from tests.unit.cheap_passphrases import make_cheap
 from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 
@@ -254,3 +255,10 @@ def test_restore_errors(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPa
         result = host.swarmnet("swarm", "restore", *arguments)
         assert (result.status, expected in result.err, result.out) == (1, True, ""), result.err
         assert PASSPHRASE not in result.err
+
+
+def test_reported_backup_survives_a_power_failure(host, tmp_path, monkeypatch):
+    _sealing(host.manager())
+    power, path = Power(tmp_path, monkeypatch), tmp_path / "swarm.backup"
+    assert host.swarmnet("swarm", "backup", str(path)).status == 0
+    assert power.survivors()[path.name] == path.read_bytes()

@@ -1,4 +1,4 @@
-"""Without free file descriptors, Raft's writes either succeed or fail without changing anything."""
+"""Raft's file descriptors. Without free ones, its writes either succeed or fail without changing anything."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.power import Power
 from tests.sim.memory_disk import MemoryDisk
 from tests.unit.raft_log import KEK
 
-from swarmnet.manager.raft.storage.disk import is_full, replace_file
+from swarmnet.manager.raft.storage.disk import REAL_DISK, is_full, replace_file
 from swarmnet.manager.raft.storage.seal import create_data_keys, load_data_keys
 
 FOLDER = Path("/raft")
@@ -76,3 +77,10 @@ def test_failure_after_the_rename_is_not_reported_as_a_full_disk() -> None:
     with pytest.raises(OSError, match="may not be durable: Too many open files") as unknown:
         replace_file(disk, KEYS, b"new")
     assert not is_full(unknown.value)
+
+
+def test_real_disk_syncs_the_descriptors_of_the_file_and_its_directories(tmp_path, monkeypatch):
+    power = Power(tmp_path, monkeypatch)
+    REAL_DISK.make_folder(tmp_path / "state/raft")
+    replace_file(REAL_DISK, tmp_path / "state/raft/file", b"new")
+    assert power.survivors() == {"state": None, "state/raft": None, "state/raft/file": b"new"}

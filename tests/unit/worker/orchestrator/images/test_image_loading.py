@@ -15,11 +15,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+from tests.power import Power
 from tests.unit.image_layouts import Layer, Layout, file, folder, link, packed
 
 from swarmnet.api.v1.images_pb2 import ImageLoad, ImagePortion, ImagesQuestion
 from swarmnet.core.errors import InUse, NotFound
 from swarmnet.core.orchestrator.image_names import HOST
+from swarmnet.worker.orchestrator.images import importing
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.images.oci import this_architecture
@@ -266,3 +268,16 @@ async def test_multi_platform_archive_of_another_machine_is_loaded(
         file(str(each.relative_to(layout)), each.read_bytes()) for each in layout.rglob("*") if each.is_file()
     ]
     assert (await load(service, packed([*foreign, *own]), name="nginx")).error == ""
+
+
+async def test_loaded_image_survives_a_power_failure(store, tmp_path, monkeypatch, capsys):
+    power, attempt = Power(tmp_path, monkeypatch), store.folder / ".attempt"
+    monkeypatch.setattr(importing, "syncfs", power.sync_all)
+    monkeypatch.setattr(importing, "limit_process", lambda: None)
+    monkeypatch.setattr("sys.argv", ["importing", str(attempt), "", ""])
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BufferedReader(io.BytesIO(docker_archive("web")))))
+    with pytest.raises(SystemExit):
+        importing.run()
+    store.put({name: attempt / each for name, each in json.loads(capsys.readouterr().out).items()})
+    power.cut()
+    assert ((await store.prepare("web", "task")).root / "bin/run").read_bytes() == b"#!/bin/sh"

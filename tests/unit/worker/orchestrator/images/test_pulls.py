@@ -13,6 +13,7 @@ from pathlib import Path
 from threading import Thread
 
 import pytest
+from tests.power import Power
 from tests.registries import Storage, digest_of, password_auth, serving
 from tests.unit.image_layouts import file, packed
 from tests.unit.worker.orchestrator.images.test_image_store import tmp_path
@@ -21,6 +22,7 @@ from swarmnet.api.v1.types_pb2 import RegistryAuth
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import settings
 from swarmnet.host.registry.client import Repository
+from swarmnet.worker.orchestrator.images import pulling
 from swarmnet.worker.orchestrator.images.images import ImageStore
 
 __all__ = ["tmp_path"]
@@ -193,3 +195,15 @@ def test_settings_choose_the_server_and_allow_http(monkeypatch: pytest.MonkeyPat
     ]
     servers = ("a.test:1", "a.test:2", "localhost:1", "127.0.0.1.test", "[::1]:1")
     assert list(filter(settings.allows_http, servers)) == ["a.test:1", "localhost:1", "[::1]:1"]
+
+
+@pytest.mark.usefixtures("mirror", "app")
+async def test_download_and_its_name_in_the_store_are_synced(store, tmp_path, monkeypatch):
+    power = Power(tmp_path, monkeypatch)
+    monkeypatch.setattr(pulling, "syncfs", power.sync_all)
+    monkeypatch.setattr(pulling, "say", lambda _: None)
+    pulling.Download(Repository("app:1", {}), tmp_path / "download/layout").run()
+    assert power.unsynced("download") == []
+    await store.prepare("app:1", "task")
+    (image,) = store.folder.glob("[!.]*")
+    assert f"store/{image.name}" in power.survivors()

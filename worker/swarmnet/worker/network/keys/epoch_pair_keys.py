@@ -26,7 +26,7 @@ from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.system.files import replace_file
+from swarmnet.host.system.files import remove_file, replace_file
 from swarmnet.worker.network.interface import NetworkAssignment
 
 log = structlog.get_logger()
@@ -137,7 +137,7 @@ class EpochPairKeys:
         except OSError as error:
             log.warning("failed to save pair keys; a restart will replace them", error=str(error))
             with suppress(OSError):
-                path.unlink()  # it may hold a retired key
+                remove_file(path)  # it may hold a retired key
 
 
 def _file_name(scope: str) -> str:

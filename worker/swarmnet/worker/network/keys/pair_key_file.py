@@ -17,7 +17,7 @@ import structlog
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.system.boot import boot_id
-from swarmnet.host.system.files import replace_file
+from swarmnet.host.system.files import remove_file, replace_file
 from swarmnet.worker.compat.legacy_pair_key import LegacyPairKeyFile
 from swarmnet.worker.network.ipsec import ledger
 
@@ -51,5 +51,5 @@ class PairKeyFile:
 
     def erase(self) -> None:
         """Delete the key when the node leaves its swarm."""
-        self._path.unlink(missing_ok=True)
+        remove_file(self._path)
         self._legacy.erase()

@@ -30,6 +30,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
 from swarmnet.host.system.boot import boot_id
+from swarmnet.host.system.files import make_folder
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process import shim_processes, volumes
 from swarmnet.worker.orchestrator.removal import remove_tree
@@ -168,7 +169,8 @@ class TaskDirectory:
     def create(self, launch: Launch) -> None:
         """Create the directory, replacing any old one, with the spec, the files for /etc and volumes."""
         self.remove()
-        self.path.mkdir(mode=0o700, parents=True)
+        make_folder(self.path.parent)  # the shim syncs a result only up to this directory
+        self.path.mkdir(mode=0o700)
         self._boot_marker.touch()
         descriptor = os.open(self.path / "spec", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:

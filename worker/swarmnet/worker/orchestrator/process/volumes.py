@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import InUse
-from swarmnet.host.system.files import replace_file
+from swarmnet.host.system.files import make_folder, replace_file, sync_folder
 from swarmnet.host.system.libc import syncfs
 from swarmnet.worker.orchestrator.images import merged
 from swarmnet.worker.orchestrator.removal import check_unmounted, sweep_tree
@@ -60,7 +60,7 @@ class NamedVolumes:
         path = self.folder / name
         with self._lock:
             if not path.exists():
-                self.folder.mkdir(parents=True, exist_ok=True)
+                make_folder(self.folder)
                 self._labels_file(name).unlink(missing_ok=True)  # left by an interrupted removal or creation
                 if labels:
                     replace_file(self._labels_file(name), json.dumps(dict(labels)).encode())
@@ -68,6 +68,7 @@ class NamedVolumes:
                 fresh.mkdir(exist_ok=True)
                 fresh.chmod(MODE)
                 fresh.rename(path)
+                sync_folder(self.folder)  # a task can sync its files, but not the volume's own name
         return path
 
     def _labels(self, name: str) -> dict[str, str]:
