@@ -35,6 +35,13 @@ def make_full_collections_rare() -> None:
     gc.set_threshold(700, 10, 250)
 
 
+def collect_frozen() -> None:
+    """Collect all garbage, also among the frozen objects, which include a membership resumed at start."""
+    gc.unfreeze()
+    gc.collect()
+    gc.freeze()
+
+
 class Sweeper:
     """Runs the garbage collector shortly after a key is dropped. Use it only on the event loop.
 
@@ -50,6 +57,11 @@ class Sweeper:
 
         if self._due is None:
             self._due = asyncio.get_running_loop().call_later(SWEEP_AFTER_S, self._sweep)
+
+    def cancel(self) -> None:
+        if self._due is not None:
+            self._due.cancel()
+        self._due = None
 
     def _sweep(self) -> None:
         self._due = None

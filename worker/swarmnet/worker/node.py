@@ -44,6 +44,7 @@ from swarmnet.worker.host_address import for_joining, remember, with_current_add
 from swarmnet.worker.locks import lock
 from swarmnet.worker.membership import MakeDatapath, MakeGossip, Membership
 from swarmnet.worker.membership_files import MembershipFiles
+from swarmnet.worker.memory import Sweeper, collect_frozen
 from swarmnet.worker.metrics import Reading
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.orchestrator.attachments import Attachments
@@ -116,6 +117,7 @@ class Worker:
         self._changing = asyncio.Lock()
         """The lock that every change of `_state` holds."""
         self.show_networks: ShowNetworks = lambda _: None
+        self._sweeper = Sweeper(collect_frozen)
         self._locks: list[int] = []
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -158,6 +160,7 @@ class Worker:
             if self._image_service is not None:
                 await self._image_service.close()
             await self._unprepare()
+        self._sweeper.cancel()
         while self._locks:
             os.close(self._locks.pop())
 
@@ -496,6 +499,8 @@ class Worker:
                 state, error=". ".join(each.rstrip(".") for each in str(failure).splitlines())
             )
             raise failure from error
+        finally:  # the ended membership is a reference cycle that holds keys and secrets
+            self._sweeper.schedule()
         self._state = state.then
 
     async def _prepare(self) -> None:
