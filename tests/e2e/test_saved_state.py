@@ -1,17 +1,24 @@
-"""A worker whose machine is restored from a snapshot must not reuse its keys."""
+"""A worker's saved keys: an auditor can derive them, a restart keeps them, and a restore reuses none."""
 
 from __future__ import annotations
 
+import json
+import re
 import struct
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
-from tests.e2e.labs import Swarm
+from tests.e2e import derive_esp_keys
+from tests.e2e.cni import sh
+from tests.e2e.labs import Swarm, run_cli_on
 from tests.waiting import eventually
 
 from swarmnet.lab import running
 
 pytestmark = pytest.mark.kernel
+_POLICIES = "ip -o xfrm policy list nosock | grep -v 'priority 999' | sort"  # lanes follow the probes
 _OWN_DEVICES = """
 mkdir /run/devices && mount -t tmpfs devices /run/devices
 for each in null zero full random urandom tty; do
@@ -52,12 +59,60 @@ def epoch(swarm: Swarm) -> int:
 @pytest.fixture(scope="module")
 def tasks(swarm: Swarm) -> tuple[dict[str, str], dict[str, str]]:
     """Two tasks on an encrypted network, one on each worker."""
-    swarm.ask("swarm update --dispatcher-heartbeat 30s")  # w1 restarts before it is marked down
-    swarm.ask("network create --driver overlay --opt encrypted net")
+    swarm.ask("swarm update --dispatcher-heartbeat 60s")  # w1 restarts before it is marked down
+    swarm.shorten_retire_grace()
+    swarm.ask("network create --driver overlay --opt encrypted --opt lanes=2 net")
     swarm.ask("service create -q --name web --mode global --network net host sleep infinity")
     first, second = sorted(swarm.running_tasks("web"), key=lambda task: task["Node"])
     eventually(lambda: swarm.reaches(first, second), "the tasks reach each other")
     return first, second
+
+
+def kernel_keys(swarm, host):
+    """Return the SPI, key, direction and peer of each SA."""
+    pattern = r"^src (\S+) dst ([\d.]+).* spi (0x\w+).* rfc4106\(gcm\(aes\)\) (0x\w+) 128"
+    own, lines = swarm.lab.host(host).address, sh(swarm.lab, host, "ip -o xfrm state").splitlines()
+    found = (re.search(pattern, line).groups() for line in lines)
+    return {
+        (spi, key, *(("to", to) if source == own else ("from", source))) for source, to, spi, key in found
+    }
+
+
+def assert_keys_are_derived(swarm, host, number):
+    # Without site-packages and the environment, the program cannot import the product.
+    command = [sys.executable, "-I", "-S", derive_esp_keys.__file__, swarm.lab.run_dir(host)]
+    lines = map(str.split, subprocess.check_output(command, text=True).splitlines())
+    derived = {tuple(each[:4]): each[5] for each in lines if int(each[4]) == number}
+    needed = {sa: transport for sa, transport in derived.items() if transport != "udp"}
+    assert sorted(needed.values()) == ["esp", "esp", "lane0", "lane0", "lane1", "lane1"]
+    eventually(
+        lambda: needed.keys() <= kernel_keys(swarm, host) <= derived.keys(), "the kernel has these keys"
+    )
+    return {key for _, key, *_ in needed}
+
+
+def test_keys_derived_from_the_manual_are_the_kernels(swarm, tasks):
+    def of_both_workers():
+        return set().union(*(assert_keys_are_derived(swarm, host, epoch(swarm)) for host in ("w1", "w2")))
+
+    first = of_both_workers()
+    swarm.ask("key rotate --network net")
+    assert len(first | of_both_workers()) == 12
+
+
+def test_worker_without_managers_repairs_its_data_path_and_keeps_its_keys(swarm, tasks):
+    keys, policies = kernel_keys(swarm, "w1"), run_on_w1(swarm, _POLICIES)
+    swarm.lab.pause("m1")
+    try:
+        swarm.lab.kill("w1")
+        run_on_w1(swarm, "ip xfrm policy flush")
+        swarm.lab.start("w1")
+        eventually(lambda: run_on_w1(swarm, _POLICIES) == policies, "the policies are back")
+        assert keys <= kernel_keys(swarm, "w1")
+        eventually(lambda: swarm.reaches(*tasks), "both ends accept the sequence numbers")
+    finally:
+        swarm.lab.resume("m1")
+    eventually(lambda: " active" in run_cli_on(swarm.lab, "w1", "info").out, "w1 has a session")
 
 
 @pytest.mark.timeout(300)
@@ -91,3 +146,22 @@ def test_networks_are_rekeyed_when_vm_generation_changes(
     eventually(lambda: epoch(swarm) > before, "there is a new key")
     eventually(lambda: swarm.reaches(*tasks), "the tasks reach each other again")
     assert log.read_text().count("restored from a saved state") == 1
+
+
+def test_switched_network_stays_encrypted_after_an_older_backup_is_restored(swarm, tasks, tmp_path):
+    def is_encrypted():
+        return json.loads(swarm.ask("network inspect late"))[0]["Encrypted"]
+
+    (tmp_path / "phrase").write_text("correct horse battery staple")
+    backup = f"{tmp_path}/backup --passphrase-file {tmp_path}/phrase"
+    swarm.ask("network create late")
+    swarm.ask("service create -q --name one --network late --constraint node.hostname==w1 host sleep inf")
+    swarm.ask(f"swarm backup {backup}")
+    swarm.ask("network update --opt encrypted late")
+    swarm.lab.kill("w1")
+    run_on_w1(swarm, "rm /run/swarmnet/assignment")  # only the state directory knows of the switch
+    swarm.ask("swarm leave --force")
+    swarm.ask(f"swarm restore {backup} --keep-workers")
+    assert not is_encrypted()
+    swarm.lab.start("w1")
+    eventually(is_encrypted, "w1's report has taken effect")

@@ -85,7 +85,7 @@ def test_each_change_of_the_directory_is_synced_when_it_returns(tmp_path, monkey
         }
         for name, change in changes.items():
             change()
-            assert power.unsynced() == [], name
+            assert (power.unsynced(), stored.journal.dirty) == ([], False), name
 
 
 def test_opening_syncs_the_snapshot_that_a_killed_manager_renamed(tmp_path, monkeypatch):

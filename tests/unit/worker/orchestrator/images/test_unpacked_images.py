@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+from tests.power import Power
 from tests.timeouts import TIMEOUT_S
 from tests.unit.image_layouts import Layout, file
 from tests.waiting import until
@@ -199,3 +200,11 @@ async def test_image_can_return_during_a_sweep(bench: Bench) -> None:
         await sweeping
         assert is_complete(await bench.prepare("web"))
         bench.store.release("task")
+
+
+async def test_half_deleted_tree_does_not_return_after_a_power_failure(bench, monkeypatch):
+    (bench.unpacked / ("a" * 64)).mkdir(parents=True)
+    power = Power(bench.unpacked, monkeypatch)
+    power.sync_all()
+    await bench.store.sweep()
+    assert power.survivors("a") == {}
