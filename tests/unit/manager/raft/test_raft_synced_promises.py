@@ -79,6 +79,8 @@ def test_each_change_of_the_directory_is_synced_when_it_returns(tmp_path, monkey
             "creation": lambda: None,
             "recovery": lambda: directory.restart_from(stored, me, b"state", 9),
             "data key": lambda: stored.keys.renew(9),
+            "compaction": lambda: (stored.journal.set_vote(2, None), stored.journal.drop_covered()),
+            "segment": stored.journal.roll_segment,
             "key-encryption key": lambda: stored.seal_under(SecretBytes(b"n" * 32)),
             "outdated": stored.mark_outdated,
             "current": lambda: stored.mark_current(3),
@@ -88,12 +90,22 @@ def test_each_change_of_the_directory_is_synced_when_it_returns(tmp_path, monkey
             assert (power.unsynced(), stored.journal.dirty) == ([], False), name
 
 
-def test_opening_syncs_the_snapshot_that_a_killed_manager_renamed(tmp_path, monkeypatch):
+@pytest.mark.parametrize("pattern", ["snapshot", "journal/0*"])
+def test_opening_syncs_the_file_that_a_killed_manager_renamed(tmp_path, monkeypatch, pattern):
     power, folder = Power(tmp_path, monkeypatch), tmp_path / "raft"
     directory.create_from(folder, KEK, Member("m1", "127.0.0.1:1", "127.0.0.1:2"), b"state", 9)
-    (folder / "snapshot").rename(folder / "snapshot.new")
+    file = max(folder.glob(pattern))
+    temporary = file.rename(f"{file}.new")
     power.sync_all()
     power.cut()  # the files are now copies, whose anchor is not written again
-    (folder / "snapshot.new").rename(folder / "snapshot")
+    temporary.rename(file)
     with closing(directory.open_existing(folder, KEK)):
         assert power.unsynced() == []
+
+
+def test_opening_syncs_the_logs_restart_at_a_snapshot_that_it_had_not_installed(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(directory.Journal, "install", lambda *_: None)
+        directory.create_from(tmp_path, KEK, Member("m1", "127.0.0.1:1", "127.0.0.1:2"), b"state", 9)
+    with closing(directory.open_existing(tmp_path, KEK)) as stored:
+        assert (stored.journal.last.index, stored.journal.dirty) == (9, False)
