@@ -87,7 +87,8 @@ def test_each_change_of_the_directory_is_synced_when_it_returns(tmp_path, monkey
         }
         for name, change in changes.items():
             change()
-            assert (power.unsynced(), stored.journal.dirty) == ([], False), name
+            unsynced = [each for each in power.unsynced() if "spare" not in each]  # a spare segment is empty
+            assert (unsynced, stored.journal.dirty) == ([], False), name
 
 
 @pytest.mark.parametrize("pattern", ["snapshot", "journal/0*"])
