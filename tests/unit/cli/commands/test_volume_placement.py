@@ -320,6 +320,8 @@ def test_copy_that_was_not_chosen_is_left_behind(swarm):
     swarm.create("db", DB)
     swarm.run("volume choose --node=w3 data db.1")
     assert "stayed behind on node w2" in swarm.status()
+    (event,) = (each for each in swarm.state.all(types.Event) if each.action == "volume-choose")
+    assert event.attributes["by"]
 
 
 def test_job_goes_to_the_unused_volume_that_it_reads_rather_than_to_its_output(swarm):
