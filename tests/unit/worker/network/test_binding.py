@@ -58,6 +58,13 @@ def test_new_peer_unbinds_a_network_only_behind_nat_and_until_its_first_probe(ow
     assert "a" in bound_after(sources, 1, (peer, True))
 
 
+def test_network_without_a_policy_never_drops_the_frames_of_a_new_peer_behind_undeclared_nat():
+    sources = sources_of(replace(network("a"), policy=None))
+    sources.set_networks([replace(network("a", W2), policy=None)])
+    assert sources.bound == set()
+    assert bound_after(sources, 1, (W2, True)) == {"a"}
+
+
 def test_network_without_a_policy_is_never_bound_across_nat():
     home = replace(W2, translated=True)
     sources = sources_of(*(replace(each, policy=None) for each in (network("a", home), network("b", W3))))

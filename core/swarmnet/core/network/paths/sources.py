@@ -4,7 +4,7 @@ The kernel compares a frame's source with the address to which it sends, for all
 none. NAT can give a working peer another source. So a network is *bound* only while all its peers' probes
 come from their advertised addresses:
 
-    new -> ADVERTISED          it joins a bound network, and neither end is known to be behind NAT
+    new -> ADVERTISED          it joins a bound network with a policy, and no NAT is known between the ends
     new -> UNHEARD             otherwise
     UNHEARD -> ADVERTISED      a probe comes from that address, or none for as long as makes a tunnel blocked
     any -> REWRITTEN           a probe comes from another address
@@ -48,10 +48,11 @@ class Sources:
         """Follow the networks and their peers. A REWRITTEN peer is remembered, since it may return."""
         plain = list(filter(self._may_bind, networks))
         self._networks = {each.id: list(map(_name, each.peers)) for each in plain}
-        for network in sorted(plain, key=lambda each: each.id not in self.bound):
+        guarded = {each.id for each in plain if each.id in self.bound and each.policy is not None}
+        for network in sorted(plain, key=lambda each: each.id not in guarded):
             for peer in (each for each in network.peers if _name(each) not in self.peers):
                 # Doubting every new peer would unbind a network just when an address moves to that peer.
-                is_direct = network.id in self.bound and not self._crosses_nat(peer)
+                is_direct = network.id in guarded and not self._crosses_nat(peer)
                 self._set(_name(peer), Source.ADVERTISED if is_direct else Source.UNHEARD)
         for name in set(self.peers).difference(*self._networks.values()):
             if self.peers[name] is not Source.REWRITTEN:
