@@ -48,7 +48,8 @@ jobs:
           - targets: test-runtimes test-docker-tools
           - targets: package try-package try-fresh try-lowest try-pythons
           - targets: sim sim-leases sim-rotation sim-raft
-          - {targets: attack kills drills fuzz, new-seed: true}
+          - {targets: attack kills drills, new-seed: true}
+          - {targets: fuzz, new-seed: true}
           - {targets: chaos-raft soak, new-seed: true}
           - {targets: hitless, new-seed: true}
           - {targets: demo test, run-as: container, without: user-mode-linux}
