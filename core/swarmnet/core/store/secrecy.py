@@ -99,14 +99,10 @@ def _is_map(field: FieldDescriptor) -> bool:
 
 def _values(message: Message) -> Iterator[bytes]:
     for field in _SECRETS.get(type(message), ()):
-        yield from map(_encoded, _items(field, getattr(message, field.name)))
+        yield from cast("Iterable[bytes]", _items(field, getattr(message, field.name)))
 
 
 def _items(field: FieldDescriptor, value: object) -> Iterable[object]:
     if _is_map(field):
         return cast("dict[object, object]", value).values()
     return cast("Iterable[object]", value) if field.is_repeated else (value,)
-
-
-def _encoded(value: object) -> bytes:
-    return value.SerializeToString() if isinstance(value, Message) else cast("bytes", value)

@@ -404,7 +404,7 @@ def _wait(
         final_wait = FinalWait(final_wait.ends_at, final_wait.silent & waiting)
     timers = replace(timers, final_wait=final_wait)
     if final_wait is not None and clock >= final_wait.ends_at:
-        return Step(now, late=final_wait.silent, timers=timers) if final_wait.silent else None
+        return Step(now, late=final_wait.silent) if final_wait.silent else None
     if waiting:
         until = deadline_at - final_wait_s if final_wait is None else final_wait.ends_at
     elif timers.drained_at is not None and clock < timers.drained_at:

@@ -134,7 +134,7 @@ def create_data_keys(disk: Disk, path: Path, kek: SecretBytes) -> DataKeys:
 def load_data_keys(disk: Disk, path: Path, kek: SecretBytes) -> DataKeys:
     """Load the data keys at `path`. Raise FailedPrecondition for a wrong `kek`, and Internal for damage."""
     raw = disk.read(path)
-    if len(raw) < _FILE.size or _FILE.unpack_from(raw) != (_MAGIC, zlib.crc32(raw[_FILE.size :])):
+    if len(raw) <= _FILE.size or _FILE.unpack_from(raw) != (_MAGIC, zlib.crc32(raw[_FILE.size :])):
         raise damaged(path, f"holds no sealed data keys: {len(raw)} bytes")
     try:
         stored = raft.RaftDataKeys.FromString(Cipher(kek).open(raw[_FILE.size :], _CONTEXT))
