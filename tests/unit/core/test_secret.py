@@ -34,5 +34,5 @@ def test_equal_only_to_a_secret_of_the_same_bytes() -> None:
 
 @pytest.mark.parametrize("leak", [pickle.dumps, copy.copy, copy.deepcopy, hash])
 def test_neither_pickled_nor_copied_nor_hashed(leak: Callable[[SecretBytes], object]) -> None:
-    with pytest.raises(TypeError):
+    with pytest.raises(TypeError, match="a secret cannot be"):
         leak(SecretBytes(RAW))

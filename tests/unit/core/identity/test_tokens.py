@@ -38,6 +38,7 @@ def test_repr_hides_the_secret() -> None:
         TOKEN.text() + "0",
         TOKEN.text().replace("SWMTKN-1", "SWMTKN-2"),
         TOKEN.text().upper(),
+        "SWMTKN-1-" + "0" * 49 + "-" + "0" * 25,
         "SWMTKN-1-" + "z" * 50 + "-" + "0" * 25,
         "SWMTKN-1-" + "0" * 50 + "-" + "z" * 25,
     ],

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from hashlib import sha256
 from ipaddress import ip_address
 
 import pytest
@@ -12,6 +13,7 @@ from swarmnet.core.network.endpoints import (
     MAX_SIGNATURE_BYTES,
     MIN_SIGNATURE_BYTES,
     Endpoint,
+    KeptEndpoints,
     claim,
     latest,
     mac_of,
@@ -21,6 +23,7 @@ from swarmnet.core.network.endpoints import (
     sign_all,
     signed_names,
     verify,
+    with_ipv6,
 )
 from swarmnet.core.secret import SecretBytes
 
@@ -157,3 +160,39 @@ def test_signature_covers_the_names(count: int) -> None:
         renamed = signature[:85] + box[85:] + signature[105:]
         assert signed_names(["box"], renamed) == ("box",)
         assert not verify(PUBLIC, endpoint, renamed)
+
+
+def test_longest_signature_has_five_siblings() -> None:
+    assert max(map(len, sign_all(PRIVATE, [ENDPOINT] * 33))) == MAX_SIGNATURE_BYTES == 165
+    assert sign_all(PRIVATE, []) == []
+
+
+@pytest.mark.parametrize("path", [bytes(1), bytes(22), bytes(121), b"\2" + bytes(20)])
+def test_empty_partial_or_long_path_and_unused_turns_are_malformed(path: bytes) -> None:
+    assert claim(ENDPOINT, bytes(64) + path) is None
+
+
+def test_number_is_a_whole_sibling_on_the_right() -> None:
+    signature = sign(PRIVATE, replace(ENDPOINT, number=2**64 - 1))
+    assert number_of(signature) == 2**64 - 1
+    assert number_of(signature[:-1]) == number_of(signature[:64] + b"\1" + signature[65:]) == 0
+
+
+def test_names_are_hashed_apart_from_leaves_and_nodes() -> None:
+    signature = sign(PRIVATE, replace(ENDPOINT, number=1, names=("a", "b")))
+    assert signature[85:] == sha256(b"\2a\nb").digest()[:20]
+    assert signed_names((), signature[:85] + sha256(b"\2").digest()[:20]) == ()
+
+
+@pytest.mark.parametrize(
+    ("id_", "number", "retired"), [("kept", 7, False), ("other", 7, True), ("other", 8, False)]
+)
+def test_down_node_loses_the_known_endpoints_that_it_does_not_keep(id_, number, retired) -> None:
+    assert (
+        KeptEndpoints(frozenset({"kept"}), 7).is_retired(replace(ENDPOINT, id=id_, number=number)) == retired
+    )
+
+
+def test_ipv6_address_follows_from_the_signed_ipv4_address() -> None:
+    paired = replace(ENDPOINT, ip=ip_address("fd00::a00:103"))
+    assert with_ipv6([ENDPOINT], ["10.0.1.0/24", "fd00::/64"]) == [ENDPOINT, paired]

@@ -17,11 +17,11 @@ OWN6, OTHER6 = "fd00::a00:103", "fd00::a00:104"
 BROADCAST = "ff:ff:ff:ff:ff:ff"
 
 
-def passes(frame: bytes, blocked: tuple[str, ...] = ()) -> bool:
+def passes(frame: bytes, blocked: tuple[str, ...] = (), **options) -> bool:
     """Report whether the filter passes a frame. As in the kernel, a load past the end returns 0, which
     passes.
     """
-    steps = list(frames.INSTRUCTION.iter_unpack(frames.program(blocked)))
+    steps = list(frames.INSTRUCTION.iter_unpack(frames.program(blocked, **options)))
     at = a = x = 0
     while True:
         operation, yes, no, k = steps[at]
@@ -150,3 +150,35 @@ def test_packets_to_blocked_subnets_are_dropped(to: object, bits4: int, bits6: i
     assert passes(frame, blocked) is not inside
     assert not passes(ipv4(OWN, "10.9.8.6"), blocked)
     assert not passes(ipv6(OWN6, to="fd00:5:6::9"), blocked)
+
+
+REPLY = arp(OWN, mac_of(OWN))
+ADVERTISEMENT = ipv6(OWN6, discovery(136, OWN6, mac_option(2, mac_of(OWN))), kind=58, hops=255)
+
+
+@pytest.mark.parametrize(
+    ("frame", "checked"),
+    [
+        (REPLY, [*range(6, 14), *range(22, 32)]),  # source MAC and type; sender
+        (ADVERTISEMENT, [18, 19, 20, *range(22, 38), *range(62, 86)]),  # length and type; source; target on
+    ],
+    ids=["arp", "advertisement"],
+)
+def test_one_wrong_byte_drops_a_frame_that_is_otherwise_genuine(frame: bytes, checked: list[int]) -> None:
+    assert [at for at in checked if passes(frame[:at] + bytes([frame[at] ^ 0x80]) + frame[at + 1 :])] == []
+
+
+@pytest.mark.parametrize("owner", [OWN, OTHER, "26.0.1.3"])
+def test_egress_port_passes_only_its_owners_frames(owner: str) -> None:
+    assert passes(ipv4(OWN), owner=mac_of(owner)) == (owner == OWN)
+
+
+def test_only_the_legacy_filter_passes_discovery_across_networks() -> None:
+    frame = ipv6("fd01::a00:103", discovery(135, OTHER6), kind=58, hops=255)
+    assert (passes(frame), passes(frame, legacy=True)) == (False, True)
+    assert frames.assemble(frames.lines(())) == frames.program()
+
+
+def test_jump_and_verdicts_have_the_kernels_encoding() -> None:
+    code = frames.assemble([frames.Step(frames.GO_TO, yes="drop"), *frames.VERDICTS])
+    assert list(struct.iter_unpack("=HBBi", code)) == [(5, 0, 0, 1), (6, 0, 0, -1), (6, 0, 0, 2)]

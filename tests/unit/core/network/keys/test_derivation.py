@@ -6,7 +6,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmnet.core.limits import MAX_NETWORKS, MAX_NODES
-from swarmnet.core.network.keys.derivation import Derivation, EpochSecret, esp_key, gossip_key, spi, split_spi
+from swarmnet.core.network.keys.derivation import (
+    GOSSIP_SCOPE,
+    Derivation,
+    EpochSecret,
+    esp_key,
+    gossip_key,
+    spi,
+    split_spi,
+)
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
 from swarmnet.core.secret import SecretBytes
 
@@ -132,3 +140,12 @@ def test_nodes_that_reuse_an_index_share_an_spi_but_no_key() -> None:
         for ends in ((node, "peer"), ("peer", node))
     ]
     assert len({key[:32] for key in keys}) == len({key[32:] for key in keys}) == 4
+
+
+@pytest.mark.parametrize(("number", "expected"), [(1, 0x123_4567_9), (9, 0x123_4567_1), (16, 0x123_4567_8)])
+def test_fallback_spi_inverts_the_top_bit_of_the_epoch(number: int, expected: int) -> None:
+    assert spi(0x123, 0x4567, number, fallback=True) == expected
+
+
+def test_gossip_scope_has_the_name_from_which_all_releases_derive_keys() -> None:
+    assert GOSSIP_SCOPE == "gossip"

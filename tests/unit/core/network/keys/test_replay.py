@@ -56,3 +56,16 @@ def test_window_agrees_with_a_reference_set(counters: list[int]) -> None:
         assert window.accept(counter) is expected
         seen.add(counter)
         highest = max(highest, counter)
+
+
+@pytest.mark.parametrize("step", [1, 33, WINDOW - 1, 2 * WINDOW, 2 * WINDOW + 65])
+def test_each_counter_is_accepted_once_while_the_ring_is_reused(step: int) -> None:
+    window = ReplayWindow()
+    for highest in range(step, 5 * WINDOW, step):
+        assert all(map(window.accept, range(highest, highest - min(step, WINDOW), -1)))
+        assert not any(window.accept(highest - behind) for behind in (0, 1, step, WINDOW - 1))
+
+
+def test_late_counters_are_accepted_after_the_first_message() -> None:
+    window = ReplayWindow()
+    assert all(map(window.accept, range(WINDOW, 0, -1)))

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 from tests.power import Power
 from tests.unit.datapath_cases import desired, network
 
@@ -38,7 +39,7 @@ class Node:
     """A worker's directories. Each call opens the ledger again, as after a restart."""
 
     def __init__(self, folder: Path) -> None:
-        self.run, self.state = folder / "run", folder / "state"
+        self.run, self.state = folder / "run/worker", folder / "state"
         self.file = self.run / "ledger.json"
 
     def ledger(self) -> Ledger:
@@ -211,7 +212,9 @@ def test_ended_keys_are_bounded_and_then_lost(node: Node, monkeypatch: pytest.Mo
     monkeypatch.setattr(ledger_module, "_MAX_ENDED_KEYS", 20)
     sas = [replace(OUTBOUND[0], fingerprint=f"key {n}") for n in range(21)]
     node.begins(OUTBOUND[0], *sas)
-    node.ledger().end({sa.fingerprint: Count(sent=7) for sa in sas})
+    node.ledger().end({sa.fingerprint: Count(sent=7) for sa in sas[1:]})
+    assert node.ledger().knows(sas[1:])
+    node.ledger().end({sas[0].fingerprint: Count(sent=7)})
     assert not node.ledger().knows(sas)
     assert node.begins(sas[0])[0] >= 1 << 62
     assert not node.ledger().lost(OUTBOUND[0])
@@ -226,8 +229,91 @@ def test_ledger_of_an_earlier_release_is_taken_over_once(node: Node, is_copy: bo
     (folder / "home").write_text("elsewhere" if is_copy else libc.birth(str(folder)))
     began = [min(each, 1 << 62) for each in node.begins(ended, vanished, unused)]
     assert began == ([1 << 62] * 3 if is_copy else [9, 1 << 62, 0])
+    assert node.trusts(1, KeySource.EPOCH_PAIR_KEY) == node.trusts(1, KeySource.BOOT_KEY, "other") != is_copy
+    assert [each.name for each in folder.iterdir()] == ["used"]
+    (folder / "ledger.json").write_text(json.dumps({NET: {1: keys}}))
     node.file.unlink()
     assert node.begins(ended)[0] >= 1 << 62
+
+
+def test_upgrade_on_a_full_state_disk_refuses_no_key(node: Node, monkeypatch) -> None:
+    (folder := node.state / "datapath").mkdir(parents=True)
+    (folder / "ledger.json").write_text("{}")
+    fill(node.state, monkeypatch)
+    assert node.trusts(1, KeySource.SHARED)
+
+
+def test_new_sa_keeps_the_records_of_the_others(node: Node) -> None:
+    node.begins(*INBOUND[:2])
+    node.ledger().end({INBOUND[0].fingerprint: Count(received=5)})
+    node.begins(INBOUND[2])
+    assert [node.ledger().began(sa) for sa in INBOUND] == [None, 0, 0, None]
+    assert node.begins(INBOUND[0]) == [5]
+
+
+def test_key_is_refused_if_neither_directory_can_record_its_use(node: Node, monkeypatch) -> None:
+    fill(node.state, monkeypatch)
+    ledger, sa = node.ledger(), replace(OUTBOUND[0], key_source=KeySource.BOOT_KEY)
+    fill(node.run, monkeypatch)
+    with pytest.raises(OSError, match="full"):
+        ledger.begin([sa])
+    assert not ledger.knows([sa])
+
+
+def test_ledger_counts_as_missing_only_after_the_node_had_one(node: Node) -> None:
+    assert not ledger_module.is_missing(node.run, node.state)
+    ledger = node.ledger()
+    node.file.unlink()
+    assert ledger_module.is_missing(node.run, node.state)
+    ledger.erase()
+    assert not ledger_module.is_missing(node.run, node.state)
+    ledger.begin(OUTBOUND)
+    node.file.unlink()
+    assert ledger_module.is_missing(node.run, node.state)
+
+
+def test_each_period_with_a_full_run_directory_is_logged_once(node: Node, monkeypatch) -> None:
+    with capture_logs() as logs:
+        fill(node.run, monkeypatch)
+        ledger = node.ledger()
+        ledger.begin([OUTBOUND[0]])
+        monkeypatch.undo()
+        ledger.begin([OUTBOUND[1]])
+        fill(node.run, monkeypatch)
+        ledger.begin([OUTBOUND[2]])
+    assert len(logs) == 2
+
+
+def test_doubt_about_a_network_outlasts_changes_of_other_networks(node: Node, monkeypatch) -> None:
+    node.begins(replace(OUTBOUND[0], scope="absent"))
+    node.ledger().detect_flush([])
+    node.follow((1, Role.CURRENT))
+    monkeypatch.setattr(ledger_module, "_MAX_ENDED_KEYS", 0)
+    node.begins(INBOUND[0])
+    node.ledger().end({INBOUND[0].fingerprint: Count()})
+    assert not node.trusts(1, KeySource.EPOCH_PAIR_KEY, "absent")
+
+
+@pytest.mark.parametrize("kept_by", ["assignment", "used key", ""])
+def test_fresh_epochs_are_remembered_while_their_network_matters(node: Node, kept_by: str) -> None:
+    node.ledger()
+    node.file.unlink()
+    node.follow((1, Role.CURRENT))
+    node.follow((1, Role.CURRENT), (2, Role.NEXT))
+    node.follow((2, Role.CURRENT), (3, Role.NEXT))
+    if kept_by == "used key":
+        node.begins(OUTBOUND[0])
+    assigned = [network(phase="retired").epochs] if kept_by == "assignment" else []
+    node.ledger().follow([network(2).epochs, *assigned])
+    assert node.trusts(2, KeySource.SHARED) == bool(kept_by)
+
+
+def test_repeated_assignment_changes_nothing(node: Node) -> None:
+    """Its next epoch may come from a saved assignment, however often it is seen."""
+    node.follow((1, Role.CURRENT), (2, Role.NEXT))
+    before = node.file.read_text()
+    node.follow((1, Role.CURRENT), (2, Role.NEXT))
+    assert node.file.read_text() == before
 
 
 def test_file_holds_no_key_and_is_private(node: Node) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,8 @@ def keys(text: str) -> dict[str, Epochs]:
         ("7c 42n", "5p 42c", "7p 42c"),
         ("7p 8c", "5c 42n", "7p 8c 42n"),
         ("7c", "5c 23n", "23n"),  # 7 and 23 would have the same SPI
+        ("23c", "5c 39n", "39n"),
+        ("7n", "5c", "7n"),
     ],
 )
 async def test_held_epochs_replace_retired_ones(
@@ -41,7 +44,7 @@ async def test_held_epochs_replace_retired_ones(
     record = RetiredEpochs(tmp_path / "retired.json")
     await record.admit("node", keys(held), {})
     assert await record.admit("node", keys(offered), keys(held)) == keys(installed)
-    assert record.refused == ({} if offered == installed else {"net": 6})
+    assert record.refused == ({} if offered == installed else {"net": keys(held)["net"].numbers()[0] - 1})
 
 
 async def test_the_record_outlives_the_process_and_the_network_but_not_the_node_id(tmp_path: Path) -> None:
@@ -67,3 +70,24 @@ def test_a_damaged_record_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "retired").write_text("[]")
     with pytest.raises(Internal, match="retired key epochs"):
         RetiredEpochs(tmp_path / "retired")
+
+
+async def test_each_rotation_retires_an_epoch_and_nothing_else_writes_the_file(tmp_path: Path) -> None:
+    record = RetiredEpochs(path := tmp_path / "retired")
+    for number in (1, 2):
+        await record.admit("node", keys(f"{number}c {number + 1}n"), {})
+        assert (path.exists(), record.error) == (False, "")
+        await record.admit("node", keys(f"{number + 1}c"), {})
+        assert await RetiredEpochs(path).admit("node", keys(f"{number}c"), {}) == keys("")
+        path.unlink()
+
+
+@pytest.mark.parametrize(("count", "forgotten"), [(8190, set()), (8191, {"2"})])
+async def test_full_record_forgets_the_least_recently_rotated_scope_that_is_not_held(
+    tmp_path, count, forgotten
+):
+    retired = dict.fromkeys(["net", *map(str, range(1, count))], 1)
+    (path := tmp_path / "retired").write_text(json.dumps({"node": "node", "retired": retired}))
+    await RetiredEpochs(path).admit("node", keys("3c") | {"1": epochs("1", ())}, {})
+    kept = json.loads(path.read_text())["retired"]
+    assert (retired.keys() - kept.keys(), list(kept)[-1]) == (forgotten, "net")
