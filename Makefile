@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH):/usr/sbin:/sbin
 
-.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-host test-kernel test-vm test-applications test-engine explore-docker test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-host test-kernel test-vm test-applications test-engine explore-docker test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz mutate fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use (KERNEL=host|uml|qemu selects the kernel for encrypted labs, in any target):
@@ -77,6 +77,7 @@ Test:
   test-engine             Run the engine tests on a current Docker, from Debian unstable
   test-compose            Test compose.yaml with Compose 1.29 and v2
   test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
+  mutate                  Check that tests notice faults in the security code [ARGS="--resume keys.replay"]
   fresh                   Run the demo on a fresh Debian [RELEASE=trixie RUN_AS=container|user WITHOUT=user-mode-linux TARGETS="demo test"]
   try-guides              Run the commands of the tutorial and the policy walkthrough
   try-package             Test the packages in dist/ under systemd (installs 1 GiB) [FROM_DEB=OLDER_FILE ARCH=arm64]
@@ -424,6 +425,10 @@ sim-years: setup
 fuzz: setup
 	@export FUZZ_SECONDS=$(or $(SECONDS),600) FUZZ_SEED=$(or $(SEED),1)
 	$(PYTEST) -o timeout=0 tests/fuzz $(ARGS)
+
+mutate: bytecode
+	@$(BIN)/uv sync --frozen --quiet --compile-bytecode --group mutation
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.mutation.run $(ARGS)
 
 sim-raft: setup
 	@$(BIN)/python -m tests.sim.raft_runner $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),10000))
