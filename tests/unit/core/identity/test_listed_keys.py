@@ -37,6 +37,7 @@ def test_pending_key_replaces_the_others_once_it_is_used():
 
 def test_node_keeps_four_pending_keys_for_each_role():
     node = worker(0, 1, 2, 3, 4, 5, 5)
+    assert accepted(node) == [0, 2, 3, 4, 5]
     keys.add_node_key(node, KEY[6], MANAGER)
     assert (accepted(node), accepted(node, MANAGER)) == ([0, 2, 3, 4, 5], [6])
 
