@@ -27,5 +27,5 @@ nav:
           - Metrics: metrics.md
           - events.md
           - Log events: log-events.md
-      - Security: [security.md, security-testing.md, wire-formats.md]
+      - Security: [security.md, audit.md, security-testing.md, wire-formats.md]
   - Design: [design/raft.md, design/gossip.md, design/threading.md]

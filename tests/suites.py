@@ -1,7 +1,7 @@
 """The tests of each make target.
 
 python -m tests.suites TARGET [PYTEST ARGUMENT...]     run a target's tests
-python -m tests.suites --check                         fail if a test belongs to no target
+python -m tests.suites --check                         fail if a test has no target, or audit.md is stale
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 import pytest
+from tests import audit_guide
 from tests.parts import TESTS, Part, contains, file_of, without
 from tests.runner import run
 
@@ -200,17 +201,19 @@ class _Coverage:
         parts = {part: set(map(file_of, part.collected())) for part in every}
         tests = {item: item.nodeid.removeprefix(f"{TESTS.name}/") for item in session.items}
 
-        def is_run(item: pytest.Item) -> bool:
+        def is_run(item: pytest.Item, among: list[Part]) -> bool:
             test, markers = tests[item], {each.name for each in item.iter_markers()}
-            return any(
-                file_of(test) in files and part.selects(test, markers) for part, files in parts.items()
-            )
+            return any(file_of(test) in parts[part] and part.selects(test, markers) for part in among)
 
         named = sorted({each for part in parts for each in part.named_tests()})
         if unknown := [each for each in named if not any(contains(each, test) for test in tests.values())]:
             pytest.exit("\n".join(["tests/suites.py names these tests, which were not found:", *unknown]), 1)
-        if orphans := [each.nodeid for each in session.items if not is_run(each)]:
+        if orphans := [each.nodeid for each in session.items if not is_run(each, every)]:
             pytest.exit("\n".join(["no target in tests/suites.py runs these tests:", *orphans]), 1)
+        of_ci = [part for target in ("test", "test-extended") for stage in TARGETS[target] for part in stage]
+        in_ci = {each.nodeid.partition("[")[0] for each in session.items if is_run(each, of_ci)}
+        if problems := list(audit_guide.problems(audit_guide.GUIDE.read_text(), in_ci)):
+            pytest.exit("\n".join(["update docs/audit.md:", *problems]), 1)
         if not session.testsfailed:
             pytest.exit(f"each of {len(session.items)} tests belongs to a target", 0)
 

@@ -49,7 +49,7 @@ jobs:
           - targets: package try-package try-fresh try-lowest try-pythons
           - targets: sim sim-leases sim-rotation sim-raft
           - {targets: attack kills drills, new-seed: true}
-          - {targets: fuzz, new-seed: true}
+          - {targets: fuzz SECONDS=400, new-seed: true}
           - {targets: chaos-raft soak, new-seed: true}
           - {targets: hitless, new-seed: true}
           - {targets: demo test, run-as: container, without: user-mode-linux}
