@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
@@ -12,7 +13,7 @@ from tests.unit.stand_in_manager import StandIn
 
 from swarmnet.core.errors import Internal
 from swarmnet.host.node import identity_files
-from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.host.system.files import replace_file
 from swarmnet.manager.ca.files import ManagerFiles
 
@@ -20,7 +21,7 @@ Open: TypeAlias = Callable[[Path], IdentityFiles | ManagerFiles]
 MANAGER = StandIn()
 
 
-@pytest.fixture(params=[IdentityFiles, ManagerFiles], ids=["worker", "manager"])
+@pytest.fixture(params=[partial(IdentityFiles, sealing=Plain()), ManagerFiles], ids=["worker", "manager"])
 def open_files(request: pytest.FixtureRequest) -> Open:
     return request.param
 
