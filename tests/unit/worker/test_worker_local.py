@@ -534,6 +534,8 @@ async def cut_power(host, manager, monkeypatch):
     def cut():
         shutil.rmtree(host.config.state_dir)
         write_tree(host.config.state_dir, durable[0])
+        shutil.rmtree(host.config.run_dir)  # it is in memory
+        host.config.run_dir.mkdir()
 
     monkeypatch.setattr(QuietKernel, "apply", observed)
     return cut

@@ -150,6 +150,17 @@ async def test_sender_of_plaintext_is_reported(host, manager, monkeypatch):
         await poll(is_reported)
 
 
+async def test_restarted_worker_maintains_its_networks_without_a_manager(host, manager, monkeypatch):
+    monkeypatch.setattr("swarmnet.worker.saved_assignment.is_in_memory", lambda _: True)
+    async with host.up() as stub:
+        (await joined(stub, manager)).assign(with_network(manager))
+        await until(lambda: host.kernel.desired and host.kernel.desired[-1].networks)
+    before = host.kernel.desired[-1].networks
+    async with host.up():
+        await until(lambda: host.kernel.desired)
+    assert host.kernel.desired[0].networks == before
+
+
 async def test_failed_protection_ends_the_worker(host, manager, spies):
     IdentityFiles(host.config.state_dir, Plain()).save(manager.worker())
     spies.firewall.side_effect = error = OSError("no netlink")
