@@ -1,4 +1,4 @@
-"""The gRPC settings of the manager's process."""
+"""The settings of the manager's process."""
 
 from __future__ import annotations
 
@@ -7,12 +7,27 @@ import subprocess
 import sys
 
 import pytest
+from tests.e2e.manager_process import Manager
+from tests.timeouts import TIMEOUT_S
 
 PREPARED = """
 from swarmnet.manager.main import prepare_grpc
 prepare_grpc()
 import grpc
 grpc.insecure_channel("127.0.0.1:1").close()
+"""
+DUMPABLE = """
+import ctypes
+from swarmnet.manager import daemon, main
+PR_GET_DUMPABLE = 3
+def report():
+    print(ctypes.CDLL(None).prctl(PR_GET_DUMPABLE, 0, 0, 0, 0))
+def create_daemon(settings):
+    report()
+    raise SystemExit
+daemon.Daemon = create_daemon
+report()
+main.main()
 """
 
 
@@ -24,3 +39,9 @@ def test_grpc_knows_every_setting_that_it_is_given() -> None:
         [sys.executable, "-c", PREPARED], stderr=subprocess.PIPE, env=environment, check=True, text=True
     )
     assert done.stderr == ""
+
+
+@pytest.mark.slow
+def test_core_dumps_are_disabled_before_the_daemon_reads_its_keys(tmp_path):
+    command = [sys.executable, "-Xutf8", "-c", DUMPABLE, *Manager(tmp_path).arguments()]
+    assert subprocess.check_output(command, text=True, timeout=TIMEOUT_S).split() == ["1", "0"]
