@@ -91,7 +91,7 @@ Simulate (SEED=7 replays one run):
   sim-leases              Containers' leases under crashes [SEEDS=300]
   sim-raft                Raft under faults [SEEDS=10000]
   sim-rotation            Key rotation under faults [SEEDS=2000]
-  fuzz                    Fuzz each parser [SECONDS=600]
+  fuzz                    Fuzz each parser [SECONDS=400]
 
 Inject faults:
   attack                  Attack the data path; nothing may be delivered or leak [COUNT=50]
@@ -423,7 +423,7 @@ sim-years: setup
 	@$(BIN)/python -m tests.sim.gossip_years_runner --seeds $(or $(SEEDS),20) --first $(or $(FIRST),1) $(ARGS)
 
 fuzz: setup
-	@export FUZZ_SECONDS=$(or $(SECONDS),600) FUZZ_SEED=$(or $(SEED),1)
+	@export FUZZ_SECONDS=$(or $(SECONDS),400) FUZZ_SEED=$(or $(SEED),1)
 	$(PYTEST) -o timeout=0 tests/fuzz $(ARGS)
 
 mutate: bytecode

@@ -47,9 +47,9 @@ jobs:
           - targets: test-applications test-compose
           - targets: test-runtimes test-docker-tools
           - targets: package try-package try-fresh try-lowest try-pythons
-          - targets: sim sim-leases sim-rotation sim-raft
+          - targets: sim sim-leases sim-rotation sim-raft mutate
           - {targets: attack kills drills, new-seed: true}
-          - {targets: fuzz SECONDS=400, new-seed: true}
+          - {targets: fuzz, new-seed: true}
           - {targets: chaos-raft soak, new-seed: true}
           - {targets: hitless, new-seed: true}
           - {targets: demo test, run-as: container, without: user-mode-linux}

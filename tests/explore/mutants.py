@@ -32,11 +32,10 @@ def seeded_source(fault: dict[str, str], root: Path) -> str:
     return source.replace(fault["old"], fault["new"])
 
 
-def _install(fault: dict[str, str], copy: Path) -> Path:
-    """Install HEAD with the fault, and return its interpreter."""
+def install_head(copy: Path) -> Path:
+    """Install a copy of HEAD, and return its interpreter."""
     shutil.rmtree(copy, ignore_errors=True)
     subprocess.run(["git", "clone", "--quiet", "--shared", _ROOT, copy], check=True)
-    (copy / fault["file"]).write_text(seeded_source(fault, copy))
     (copy / "out").symlink_to(_ROOT / "out")  # it has the previous release
     sync = [Path(sys.executable).with_name("uv"), "sync", "--frozen", "--quiet", "--compile-bytecode"]
     subprocess.run([*sync, "--python=/usr/bin/python3"], cwd=copy, check=True)
@@ -47,7 +46,8 @@ def _install(fault: dict[str, str], copy: Path) -> Path:
 
 def _hunt(fault: dict[str, str], minutes: float) -> bool:
     folder, first = _ROOT / "out/mutants" / fault["name"], random.randrange(10**8)
-    python = _install(fault, folder / "copy")
+    python = install_head(copy := folder / "copy")
+    (copy / fault["file"]).write_text(seeded_source(fault, copy))
     options = f"--first={first} --minutes={minutes} --labs=1 --shrink-minutes=0 --until-failure".split()
     began = time.monotonic()
     with (log := folder / f"{first}.txt").open("w") as out:
