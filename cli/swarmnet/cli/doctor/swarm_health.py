@@ -320,8 +320,8 @@ def _keys(swarm: Swarm, now_s: float) -> Finding:
         is_cut_off = any(each.cut_off for view in swarm.keys if view.encrypts_traffic for each in view.down)
         waits = f"; a rotation is waiting for {first_few(late)}" if late else ""
         fix = (
-            "Start or reconnect that worker, which then gets the current key. Without it, its tasks are "
-            "unreachable on that network."
+            "Start or reconnect that worker, which then gets the current key. Once it is cut off, connected "
+            "nodes cannot reach its tasks on that network. Other down or removed nodes still can."
         )
         return Finding("keys", _first_of(down) + waits, "problem" if is_cut_off else "warning", fix)
     if rotating:

@@ -148,3 +148,9 @@ def test_removal_names_a_peer_whose_task_was_retired(swarm):
 
 def test_demotion_names_the_workers_that_keep_the_old_keys(swarm):
     assert "w2 cannot learn of this" in swarm.says("node update --role=worker m2")
+
+
+def test_verify_blames_the_down_node_and_not_a_lack_of_workers(swarm):
+    said = swarm.says("encryption verify front")
+    assert "has tasks on 2 nodes, but fewer than 2 are up" in said
+    assert "join another" not in said

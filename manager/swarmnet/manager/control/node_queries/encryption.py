@@ -13,8 +13,8 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import MAX_MESSAGE_BYTES
+from swarmnet.core.network import entitlement
 from swarmnet.core.network.encrypting import describe_unfinished
-from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.tunnel_totals import sums_in
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.paging import by_id, check_size, join_parts, select_node_page
@@ -88,9 +88,15 @@ class EncryptionHandlers(HandlerGroup):
         network = self._find_encrypted(request.network)
         down = lookup.down_nodes(self._store.state)
         nodes = sorted(self._holders(network))
+        if len(nodes) < 2 <= (count := len(entitlement.holders(self._store.state, network.meta.id))):
+            raise FailedPrecondition(
+                f"cannot verify network {network.name}: it has tasks on {count} nodes, but fewer than 2 "
+                "are up",
+                hint="Start or reconnect the workers that `swarmnet node ls` shows as down.",
+            )
         if len(nodes) < 2:
             raise FailedPrecondition(
-                f"cannot verify network {network.name}: it has tasks on {len(nodes)} nodes, but needs 2",
+                f"cannot verify network {network.name}: it needs tasks on 2 nodes, not {len(nodes)}",
                 hint="Only traffic between hosts is encrypted. If there is one worker, join another: see "
                 "`swarmnet swarm join-token worker`. Then add replicas with `swarmnet service scale`.",
             )
@@ -122,7 +128,7 @@ class EncryptionHandlers(HandlerGroup):
         return [each for each in self._store.state.all(types.Network) if each.encrypted]
 
     def _holders(self, network: types.Network) -> frozenset[str]:
-        return entitled(self._store.state, network.meta.id)
+        return entitlement.entitled(self._store.state, network.meta.id)
 
     async def _node_encryption(
         self, node_id: str, answer: dispatcher.Answer, names: Mapping[str, str], *, summed: bool
