@@ -106,6 +106,6 @@ async def test_unencrypted_network_is_rejected(api: Control, nodes: Nodes) -> No
 
 async def test_verification_needs_two_nodes(api: Control, swarm: Store, nodes: Nodes) -> None:
     edit(swarm.state, types.Task, "task-w2", lambda t: setattr(t, "state", types.TASK_STATE_SHUTDOWN))
-    with pytest.raises(FailedPrecondition, match="tasks on 1 nodes"):
+    with pytest.raises(FailedPrecondition, match="tasks on 2 nodes, not 1"):
         await api.VerifyEncryption(control.VerifyEncryptionRequest(network="front"), NO_CONTEXT)
     assert nodes.queries == []
