@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 
-from swarmnet.api.v1.control_pb2 import VerifyEncryptionResponse
+from swarmnet.api.v1.control_pb2 import ListKeysResponse, VerifyEncryptionResponse
 from swarmnet.cli.commands.network.encryption import verify
 from swarmnet.cli.lab.demo import timeouts
 from swarmnet.cli.lab.demo.timeouts import Outcome, outlast_timeouts
@@ -60,7 +60,9 @@ def test_verification_is_repeated_unless_it_saw_plaintext(plaintext, error, stat
     answer = VerifyEncryptionResponse()
     answer.nodes.add(node_id="w1").peers.add(peer_node_id="w2", sent=10, plaintext_out=plaintext)
     answer.nodes.add(node_id="w2", error=error)
-    session = SimpleNamespace(manager=SimpleNamespace(VerifyEncryption=lambda _: answer))
+    session = SimpleNamespace(
+        manager=SimpleNamespace(VerifyEncryption=lambda _: answer, ListKeys=lambda _: ListKeysResponse())
+    )
     result = CliRunner().invoke(verify, ["net"], obj=session, env={error_codes.VARIABLE: "1"})
     assert result.exit_code == 1
     assert outcome_of((1, result.output), (0, "done"))[0] == status

@@ -28,13 +28,13 @@ _INJECTION = "A=1\0capabilities=21\0mount=bind\x01/etc\x01/mine\x01\x01"
 @pytest.mark.parametrize(
     ("config", "what"),
     [
-        ({"Env": [_INJECTION]}, "environment"),
-        ({"Env": ["=x"]}, "environment"),
-        ({"Cmd": ["sh", _INJECTION]}, "command"),
-        ({"Cmd": ["sh", 7]}, "command"),
-        ({"Entrypoint": [_INJECTION]}, "command"),
-        ({"WorkingDir": f"/{_INJECTION}"}, "working directory"),
-        ({"WorkingDir": "/\ud800"}, "working directory"),
+        ({"Env": [_INJECTION]}, "the task's environment "),
+        ({"Env": ["=x"]}, "the task's environment "),
+        ({"Cmd": ["sh", _INJECTION]}, "the task's command "),
+        ({"Cmd": ["sh", 7]}, "Cmd[1] must be a string"),
+        ({"Entrypoint": [_INJECTION]}, "the task's command "),
+        ({"WorkingDir": f"/{_INJECTION}"}, "the task's working directory "),
+        ({"WorkingDir": "/\ud800"}, "the task's working directory "),
     ],
 )
 async def test_image_with_invalid_strings_is_rejected(
@@ -42,7 +42,7 @@ async def test_image_with_invalid_strings_is_rejected(
 ) -> None:
     (mini.parent / "config.json").write_text(json.dumps({"config": {"Cmd": ["sh"], **config}}))
     bench.start(image="mini")
-    assert f"the task's {what} " in (await bench.reached(types.TASK_STATE_REJECTED)).message
+    assert what in (await bench.reached(types.TASK_STATE_REJECTED)).message
     assert not taskdir.directory(bench.state_dir, TASK).path.exists()
 
 
