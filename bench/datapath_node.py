@@ -45,8 +45,8 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netl
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.network.report import Report
 from swarmnet.worker.orchestrator.predecessors import Claim
-from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 ROTATIONS: Final = 3
 PASSES: Final = 10

@@ -23,8 +23,8 @@ from swarmnet.worker.orchestrator.docker.client import Engine as Client
 from swarmnet.worker.orchestrator.docker.containers import EngineContainers
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
 from swarmnet.worker.orchestrator.process import private
-from swarmnet.worker.orchestrator.process.executor import TaskSpec, has_ended
 from swarmnet.worker.orchestrator.process.usage import read_usage
+from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
 TASK = "task0000000000000000000aa"
 NAME = f"web.1.{TASK}"

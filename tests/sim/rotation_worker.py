@@ -31,8 +31,8 @@ from swarmnet.worker.network.keys.epoch_pair_keys import erase
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.orchestrator.predecessors import Claim
-from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 
 class Killed(BaseException):

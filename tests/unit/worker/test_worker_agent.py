@@ -34,8 +34,8 @@ from swarmnet.worker.network.keys.scopes import key_report
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.network.report import NetworkReport, Report
 from swarmnet.worker.orchestrator import reconciler as tasks_module
-from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 NET, TASK, PEER = "n" * 25, "t" * 25, "p" * 25
 ENDPOINT = Endpoint(NET, "u" * 25, ip_address("10.0.1.4"), "02:42:0a:00:01:04", PEER)

@@ -50,7 +50,7 @@ from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors, make_store
 from swarmnet.worker.orchestrator.images.image_service import ImageService
-from swarmnet.worker.orchestrator.process.executor import has_ended
+from swarmnet.worker.orchestrator.task_spec import has_ended
 from swarmnet.worker.runtime import Datapath, ShowNetworks
 from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.threads import run_to_end

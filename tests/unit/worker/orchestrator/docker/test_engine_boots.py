@@ -12,7 +12,7 @@ from swarmnet.worker.orchestrator.docker import containers, exits, holder
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
 from swarmnet.worker.orchestrator.predecessors import Claim
-from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 LISTED = {"Id": "c", "Names": ["/db.1.t"], "Labels": {containers.TASK_LABEL: "t"}, "State": "running"}
 ONCE = types.ServiceSpec(restart=types.RestartPolicy(condition=types.RESTART_CONDITION_NONE))

@@ -20,7 +20,7 @@ from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.containers import TASK_LABEL, EngineContainers
 from swarmnet.worker.orchestrator.docker.creation import ContainerFactory
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
-from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 
 @pytest.fixture

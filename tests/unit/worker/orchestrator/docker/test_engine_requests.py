@@ -12,7 +12,7 @@ from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.text.timestamps import duration
 from swarmnet.worker.orchestrator.docker import requests
-from swarmnet.worker.orchestrator.process.executor import TaskSpec, task_spec
+from swarmnet.worker.orchestrator.task_spec import TaskSpec, task_spec
 
 SYSCTLS = {"net.ipv4.ip_unprivileged_port_start": "0", "net.ipv4.ping_group_range": "0 2147483647"}
 

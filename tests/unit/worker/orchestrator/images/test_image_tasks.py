@@ -16,8 +16,8 @@ from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.worker.orchestrator import executors
 from swarmnet.worker.orchestrator.executors import Executors
 from swarmnet.worker.orchestrator.images.images import ImageStore
-from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.process.launch_fields import Volumes, spec_fields
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 pytestmark = pytest.mark.root
 

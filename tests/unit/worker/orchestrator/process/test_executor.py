@@ -24,10 +24,11 @@ from swarmnet.core.text.timestamps import duration
 from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore
 from swarmnet.worker.orchestrator.process import exec_process, shims, taskdir
-from swarmnet.worker.orchestrator.process.executor import Executor, TaskSpec, has_ended
+from swarmnet.worker.orchestrator.process.executor import Executor
 from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.shim import tasklog
+from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
 pytestmark = pytest.mark.root
 

@@ -14,7 +14,7 @@ from tests.waiting import eventually
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.executors import owner_of
 from swarmnet.worker.orchestrator.process import shim_processes, taskdir
-from swarmnet.worker.orchestrator.process.executor import has_ended
+from swarmnet.worker.orchestrator.task_spec import has_ended
 
 pytestmark = pytest.mark.root
 

@@ -22,10 +22,11 @@ from swarmnet.worker.orchestrator.images import images
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process import taskdir
-from swarmnet.worker.orchestrator.process.executor import Executor, TaskSpec, has_ended
+from swarmnet.worker.orchestrator.process.executor import Executor
 from swarmnet.worker.orchestrator.process.taskdir import TaskDirectory
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.shim import shim
+from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 from swarmnet.worker.threads import Threads
 
 pytestmark = pytest.mark.root

@@ -15,9 +15,9 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, be
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.worker.orchestrator.process import launch_fields
-from swarmnet.worker.orchestrator.process.executor import has_ended
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.shim import task_mounts
+from swarmnet.worker.orchestrator.task_spec import has_ended
 
 pytestmark = pytest.mark.root
 

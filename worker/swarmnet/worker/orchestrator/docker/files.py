@@ -10,7 +10,7 @@ from typing import Final
 
 from swarmnet.core.errors import Internal
 from swarmnet.host.system.libc import MNT_DETACH, check, libc
-from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
 _MODE: Final = 0o444

@@ -19,7 +19,7 @@ from swarmnet.core.orchestrator.privileges import DEFAULT_SYSCTLS, MAY_GAIN
 from swarmnet.core.orchestrator.registries import full_name
 from swarmnet.worker.orchestrator.docker import holder
 from swarmnet.worker.orchestrator.process import private
-from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 _NO_RESTART: Final = {"Name": "no"}
 """The restart policy of all containers. Only the managers restart tasks."""
