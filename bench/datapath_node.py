@@ -44,6 +44,8 @@ from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, NetlinkError
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.network.report import Report
+from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
+from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
@@ -141,7 +143,13 @@ class Node:
             on_key_dropped=lambda: None,
         )
         self.agent = Agent(
-            network, TaskReconciler(FakeExecutor(), on_secret_dropped=lambda: None), self._reported
+            network,
+            TaskReconciler(
+                FakeExecutor(),
+                lambda: None,
+                Restarter(HistoryFiles(None), lambda _: asyncio.sleep(0, ""), lambda: None),
+            ),
+            self._reported,
         )
         self._report_arrived = asyncio.Condition()
         self._notifiers: set[asyncio.Task[None]] = set()

@@ -42,6 +42,9 @@ def test_each_row_has_a_check_that_runs_on_every_change():
         "Key-encryption key": [test_only_the_unlock_key_opens_the_state],
         "Node identity": [test_nodes_are_accepted_under_their_ids],
         "Tasks": [test_tasks_are_adopted_with_their_results],
+        "Tasks' restart counts, secrets and configs": [
+            test_task_restarts_with_its_secret_and_the_managers_get_its_count
+        ],
         "The slots that last used each volume": [test_recreated_slot_takes_the_copy_that_it_used],
         "Cluster state and keys": [test_last_change_and_keys_are_present],
         "Retired epochs": [test_retired_epoch_is_refused_and_the_leader_rotates_past_it],
@@ -151,7 +154,7 @@ def test_only_root_can_open_files_and_sockets(swarm, host):
     assert {name: mode for name, mode in modes.items() if not mode.endswith("------")} == {}
 
 
-def test_keys_stay_off_the_disk_and_secrets_out_of_the_saved_assignment(swarm):
+def test_keys_and_secrets_stay_off_the_disk(swarm):
     state, run = directories(swarm, "w1")
     assert swarm.as_task(swarm.web[0], ["cat", "/run/secrets/password"]).stdout == SECRET
     disk = read_files(state)
@@ -203,7 +206,19 @@ def test_remote_task_is_reached_without_gossip(swarm, killed):
 
 
 @pytest.fixture(scope="module")
-def returned(swarm, killed):
+def restarted(swarm, killed):
+    """Kill the process of w1's task, with no manager. Once the task runs again, kill and start w1."""
+    lab, task = swarm.lab, swarm.web[0]
+    swarm.kill_task(task)
+    eventually(lambda: "restarting task without a leader" in (lab.logs / "w1.log").read_text(), "it restarts")
+    eventually(lambda: swarm.reaches(*swarm.web), "the task runs")
+    lab.kill("w1")
+    lab.start("w1")
+    return task
+
+
+@pytest.fixture(scope="module")
+def returned(swarm, killed, restarted):
     """Start and unlock m1, and resume w2. Return m1's answer to a command before the unlock."""
     swarm.lab.resume("w2")
     swarm.lab.start("m1")
@@ -227,6 +242,16 @@ def test_tasks_are_adopted_with_their_results(swarm, returned):
     eventually(lambda: not swarm.running_tasks("once"), "the task's end is reported")
     assert "42" in swarm.rows("service ps once")[0]["Error"]
     assert {each["ID"] for each in swarm.running_tasks("web")} == {each["ID"] for each in swarm.web}
+
+
+def test_task_restarts_with_its_secret_and_the_managers_get_its_count(swarm, restarted, returned):
+    assert swarm.as_task(restarted, ["cat", "/run/secrets/password"]).stdout == SECRET
+    eventually(lambda: swarm.reaches(*reversed(swarm.web)), "the task has its address")
+    eventually(
+        lambda: any("restarted once" in e["Hint"] for e in swarm.rows("service ps web")), "it is shown"
+    )
+    (event,) = swarm.ask("events --since 1h --until 0s --filter event=local-restart").splitlines()
+    assert f"restarts=1, task={restarted['ID']}" in event
 
 
 def test_recreated_slot_takes_the_copy_that_it_used(swarm, returned):

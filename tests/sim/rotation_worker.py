@@ -30,6 +30,8 @@ from swarmnet.worker.network.ipsec.offload import Offload
 from swarmnet.worker.network.keys.epoch_pair_keys import erase
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.reconciler import NetworkReconciler
+from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
+from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
@@ -218,7 +220,13 @@ class SimWorker:
             on_key_dropped=lambda: None,
         )
         self.agent = Agent(
-            network, TaskReconciler(self.tasks, on_secret_dropped=lambda: None), self._on_report
+            network,
+            TaskReconciler(
+                self.tasks,
+                lambda: None,
+                Restarter(HistoryFiles(None), lambda _: asyncio.sleep(0, ""), lambda: None),
+            ),
+            self._on_report,
         )
 
     def reboot(self) -> None:

@@ -17,7 +17,7 @@ from swarmnet.core.orchestrator.slots.volumes import records
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.objects import copy_of
 from swarmnet.manager.dispatcher.assigned_tasks import fill_task
-from swarmnet.manager.dispatcher.service import Statuses
+from swarmnet.manager.dispatcher.statuses import Statuses
 from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler
 
 RUNNING = types.TASK_STATE_RUNNING
@@ -59,7 +59,8 @@ class World:
         snapshot, self.state = snapshot or self.state.freeze()(), new_state()
         self.state.restore(snapshot)
         self.statuses = Statuses(self.state)
-        loops = scheduler.Scheduler(), orchestrator.Orchestrator(), allocator.Allocator(), reaper.Reaper()
+        slots = orchestrator.Orchestrator(self.statuses.is_unreported)
+        loops = scheduler.Scheduler(), slots, allocator.Allocator(), reaper.Reaper()
         self.plans = [each.plan for each in (self.statuses, *loops)]
 
     def work(self, name):

@@ -89,8 +89,9 @@ class Leader:
         )
         self._dispatcher.acks.on_change = key_loop.wake
         rotate_root = partial(root_rotation.plan, callers=self._callers)
+        orchestrate = Orchestrator(self._dispatcher.is_unreported).plan
         planned = (
-            Loop("orchestrator", self._store, orchestrator.KINDS, Orchestrator().plan, self._clock),
+            Loop("orchestrator", self._store, orchestrator.KINDS, orchestrate, self._clock),
             Loop("allocator", self._store, allocator.KINDS, allocator.Allocator().plan, self._clock),
             Loop("scheduler", self._store, scheduler.KINDS, scheduler.Scheduler().plan, self._clock),
             Loop("reaper", self._store, reaper.KINDS, reaper.Reaper().plan, self._clock),

@@ -10,7 +10,7 @@ UNSYNCED = """
     network/keys/epoch_pair_keys network/kvstore/registry network/nat/host_ports network/nat/host_ports
     network/nat/open_containers network/netlink/conntrack network/overlay/foreign network/paths/prober
     network/policy/task_names network/remote_endpoints network/remote_endpoints plugins/client
-    saved_assignment
+    orchestrator/local_restarts/history_files saved_assignment
 """
 """The worker's modules, once for each such call."""
 

@@ -22,10 +22,17 @@ def run_dir():
         yield Path(folder)
 
 
-def test_keys_are_kept_for_the_same_boot_key_and_secrets_are_not(run_dir):
-    SavedAssignment(run_dir, BOOT_KEY).save(Assignment(keys=KEYS, blobs=[AssignedBlob(data=b"secret")]))
-    assert SavedAssignment(run_dir, BOOT_KEY).load() == Assignment(keys=KEYS)
+def test_keys_and_used_secrets_are_kept_for_the_same_boot_key_and_registry_credentials_are_not(run_dir):
+    tasks = [{"task": {"spec": {"secrets": [{"id": "s"}], "registry_auth": "r"}}}]
+    secret, login = AssignedBlob(id="s", data=b"opensesame"), AssignedBlob(id="r", data=b"login")
+    saved = SavedAssignment(run_dir, BOOT_KEY)
+    saved.save(Assignment(keys=KEYS, tasks=tasks, blobs=[secret, login]))
+    assert SavedAssignment(run_dir, BOOT_KEY).load() == Assignment(keys=KEYS, tasks=tasks, blobs=[secret])
     assert SavedAssignment(run_dir, b"x" * 32).load() is None
+    saved.save(Assignment(keys=KEYS))
+    assert not any(secret.data in each.read_bytes() for each in run_dir.iterdir())
+    saved_assignment.erase(run_dir)
+    assert list(run_dir.iterdir()) == []
 
 
 def test_failed_save_deletes_the_outdated_assignment(run_dir, monkeypatch):

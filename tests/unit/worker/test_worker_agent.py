@@ -34,6 +34,8 @@ from swarmnet.worker.network.keys.scopes import key_report
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.network.report import NetworkReport, Report
 from swarmnet.worker.orchestrator import reconciler as tasks_module
+from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
+from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
@@ -231,7 +233,11 @@ class Bench:
         )
         self.agent = Agent(
             self.network,
-            TaskReconciler(self.tasks, on_secret_dropped=lambda: None),
+            TaskReconciler(
+                self.tasks,
+                lambda: None,
+                Restarter(HistoryFiles(None), lambda _: asyncio.sleep(0, ""), lambda: None),
+            ),
             lambda statuses, keys: self.reports.put_nowait((dict(statuses), keys)),
         )
 

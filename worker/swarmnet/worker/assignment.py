@@ -37,7 +37,7 @@ from swarmnet.worker.network.interface import (
     local_endpoints,
 )
 from swarmnet.worker.network.keys.scopes import parse_scopes
-from swarmnet.worker.orchestrator.reconciler import AssignedTask, TaskAssignment
+from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment
 
 _PROTOCOLS: Final = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp"}
 
@@ -217,7 +217,8 @@ def _task(
         ingress_ports=frozenset((each.protocol, each.target) for each in published),
         client_ports=frozenset((e.protocol, e.target) for e in published if e.keep_client_address),
     )
-    return AssignedTask(task, assigned.service_name, sandbox, task.desired_state <= types.TASK_STATE_RUNNING)
+    should_run = task.desired_state <= types.TASK_STATE_RUNNING
+    return AssignedTask(task, assigned.service_name, sandbox, should_run, assigned.earlier_attempts)
 
 
 def _port(port: types.PublishedPort) -> HostPort:

@@ -109,6 +109,11 @@ class Config:
         return self.run_dir / "paths.json"
 
     @property
+    def task_histories(self) -> Path:
+        """The directory with the tasks' restart counts."""
+        return self.run_dir / "task-histories"
+
+    @property
     def containers(self) -> Path:
         """The directory that keeps the records of other runtimes' containers across worker restarts."""
         return self.run_dir / "containers"

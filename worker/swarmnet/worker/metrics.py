@@ -36,6 +36,7 @@ class MemberReading:
     kernel: Mapping[str, int]
     tunnels: tuple[NetworkTunnels, ...]
     certificate_end_s: float
+    local_restarts: Mapping[str, int] = field(default_factory=dict)
     policy: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """The packet counters of each network that has a policy, by network ID."""
     dns_limits: Mapping[str, int] = field(default_factory=dict)
@@ -74,6 +75,9 @@ def _member_metrics(member: MemberReading) -> Iterator[Metric]:
     )
     states = {(state,): count for state, count in member.tasks.items()}
     yield labelled(GaugeMetricFamily, "swarmnet_worker_tasks", "Tasks on this node.", ("state",), states)
+    restarts = {(service,): count for service, count in member.local_restarts.items()}
+    help_ = "How often this node's current tasks have restarted in place, while it had no leader."
+    yield labelled(GaugeMetricFamily, "swarmnet_worker_local_restarts", help_, ("service",), restarts)
     seen = Counter((each.state.name.lower(),) for each in member.members)
     yield labelled(
         GaugeMetricFamily, "swarmnet_gossip_members", "Gossip members known to this worker.", ("state",), seen

@@ -57,6 +57,8 @@ def task_rules(spec: types.ServiceSpec, earlier: types.ServiceSpec | None = None
     """Return the part of a service's spec that its running tasks follow, with `earlier`'s host ports too."""
     rules = types.ServiceSpec(name=spec.name, allow_to=spec.allow_to, egress_policy=spec.egress_policy)
     rules.stateful = spec.stateful
+    if spec.restart.ByteSize():
+        rules.restart.CopyFrom(spec.restart)
     rules.endpoint.ports.extend((_host_ports(earlier) | _host_ports(spec)).values())
     return rules
 
@@ -69,9 +71,11 @@ def ruling_spec(state: State, task: types.Task) -> types.ServiceSpec:
 
 
 def update_rules(state: State, task: types.Task) -> None:
-    """Give a copy of a task the egress rules, host port sources and `stateful` that apply to it now."""
+    """Give a copy of a task its current egress rules, host port sources, restart policy and `stateful`."""
     spec, ruling = task.spec, ruling_spec(state, task)
     spec.stateful = ruling.stateful
+    if spec.restart != ruling.restart:
+        spec.restart.CopyFrom(ruling.restart)
     if (spec.allow_to, spec.egress_policy) != (ruling.allow_to, ruling.egress_policy):
         spec.ClearField("allow_to")
         spec.allow_to.extend(ruling.allow_to)

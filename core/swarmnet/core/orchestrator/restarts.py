@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Final
 
@@ -10,32 +11,88 @@ from swarmnet.core.limits import RESTART_DELAY_S
 from swarmnet.core.text.timestamps import seconds
 
 _FAILED_STATES: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+_ATTEMPT_STATES: Final = (*_FAILED_STATES, types.TASK_STATE_COMPLETE)
+_LONGEST_CAUSE: Final = 300
+_MAX_RUNS: Final = 32
+_MAX_TIMES: Final = 1000
 
 
 def may_restart(task: types.Task, slot_tasks: Iterable[types.Task], policy: types.RestartPolicy) -> bool:
     """Report whether the restart policy allows an ended task to be replaced.
 
-    `slot_tasks` holds all tasks of its slot. An interrupted task did not fail, and is always replaced. An
-    earlier task counts towards `max_attempts` if it has the same spec version and ended within the policy's
-    window before this one. One that appears to have ended later, because of clock skew, is outside the
-    window.
+    `slot_tasks` holds all tasks of its slot. An interrupted task did not fail, and is always replaced.
     """
     if _was_interrupted(task):
         return True
+    used = earlier_attempts(task, slot_tasks, policy), local_attempts(task.local_restarts, task.spec_version)
+    return allows(policy, task.state, seconds(task.state_at), used)
+
+
+def allows(
+    policy: types.RestartPolicy, state: int, ended_at: float, used: Iterable[types.RestartAttempts]
+) -> bool:
+    """Report whether a run that ended in `state` may be followed by another, after the attempts in `used`.
+
+    An attempt that appears to have ended later, because of clock skew, is outside the policy's window.
+    """
     if policy.condition == types.RESTART_CONDITION_NONE:
         return False
-    if policy.condition == types.RESTART_CONDITION_ON_FAILURE and task.state not in _FAILED_STATES:
+    if policy.condition == types.RESTART_CONDITION_ON_FAILURE and state not in _FAILED_STATES:
         return False
-    if not policy.max_attempts:
-        return True
-    window_s, ended_at = seconds(policy.window), seconds(task.state_at)
-    ended = sum(
-        earlier.state in (*_FAILED_STATES, types.TASK_STATE_COMPLETE)
-        and earlier.spec_version == task.spec_version
-        and (not window_s or 0 <= ended_at - seconds(earlier.state_at) < window_s)
-        for earlier in slot_tasks
+    if window_s := seconds(policy.window):
+        count = sum(0 <= ended_at - earlier < window_s for each in used for earlier in each.ended_at)
+    else:
+        count = sum(each.count for each in used)
+    return not policy.max_attempts or count + (state in _ATTEMPT_STATES) <= policy.max_attempts
+
+
+def earlier_attempts(
+    task: types.Task, slot_tasks: Iterable[types.Task], policy: types.RestartPolicy
+) -> types.RestartAttempts:
+    """Return the attempts that the slot's other tasks of the same spec version have used."""
+    count, times = 0, list[float]()
+    for other in slot_tasks if policy.max_attempts else ():
+        if other.meta.id != task.meta.id and other.spec_version == task.spec_version:
+            local = local_attempts(other.local_restarts, task.spec_version)
+            ends = [seconds(other.state_at)] if other.state in _ATTEMPT_STATES else []
+            count += local.count + len(ends)
+            times += (*local.ended_at, *ends)
+    return types.RestartAttempts(count=count, ended_at=times if seconds(policy.window) else ())
+
+
+def local_attempts(restarts: types.LocalRestarts, spec_version: int) -> types.RestartAttempts:
+    return restarts.attempts if restarts.spec_version == spec_version else types.RestartAttempts()
+
+
+def add_local(
+    restarts: types.LocalRestarts, task: types.Task, *, cause: str, ended_at: float, ran_s: float
+) -> types.LocalRestarts:
+    """Return a task's restarts in place, with one more."""
+    used, policy = local_attempts(restarts, task.spec_version), task.spec.restart
+    has_times = policy.max_attempts and seconds(policy.window)
+    times = [*used.ended_at, ended_at][-policy.max_attempts :] if has_times else []
+    added = types.LocalRestarts(
+        count=restarts.count + 1,
+        cause=cause,
+        shortest_runs_s=sorted([*restarts.shortest_runs_s, ran_s]),
+        spec_version=task.spec_version,
+        attempts=types.RestartAttempts(count=used.count + 1, ended_at=times),
     )
-    return ended <= policy.max_attempts
+    return bounded(added)
+
+
+def bounded(restarts: types.LocalRestarts) -> types.LocalRestarts:
+    """Return a copy that is small enough to store, whatever a worker has reported."""
+    used = restarts.attempts
+    return types.LocalRestarts(
+        count=restarts.count,
+        cause=restarts.cause[:_LONGEST_CAUSE],
+        shortest_runs_s=filter(math.isfinite, restarts.shortest_runs_s[:_MAX_RUNS]),
+        spec_version=restarts.spec_version,
+        attempts=types.RestartAttempts(
+            count=min(used.count, restarts.count), ended_at=filter(math.isfinite, used.ended_at[-_MAX_TIMES:])
+        ),
+    )
 
 
 def delay_s(task: types.Task, policy: types.RestartPolicy) -> float:

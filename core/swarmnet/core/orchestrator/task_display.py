@@ -51,6 +51,14 @@ def published_on_node(task: types.Task) -> list[types.PublishedPort]:
     return [port for port in task.spec.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
 
 
+def restarts_hint(task: types.Task) -> str:
+    """Say how often and why a task restarted in place, or return "" if it never did."""
+    if not (count := task.local_restarts.count):
+        return ""
+    times = "once" if count == 1 else f"{count} times"
+    return f"restarted {times} while its node had no leader (last cause: {task.local_restarts.cause})"
+
+
 def describe_left_behind(volumes: Iterable[str], hostname: str) -> str:
     return f"its data in volume {', '.join(volumes)} stayed behind on node {hostname}"
 

@@ -36,6 +36,7 @@ OUTDATED: Final = "outdated"
 """Actions of node events. DUPLICATE: another host has the same identity. OUTDATED: a manager runs on an old
 copy of its state directory.
 """
+LOCAL_RESTART: Final = "local-restart"
 EXEC: Final = "exec"
 PORT_FORWARD: Final = "port-forward"
 CREDENTIALS_RENEW: Final = "credentials-renew"
@@ -268,7 +269,7 @@ def _source_of(facts: Facts) -> str:
 
 
 def _category_of(facts: Facts) -> str:
-    if facts.type == types.EVENT_TYPE_NODE and facts.action in NOTICES:
+    if facts.type == types.EVENT_TYPE_NODE and facts.action in (*NOTICES, LOCAL_RESTART):
         return "notices"
     if facts.type == types.EVENT_TYPE_SWARM:
         return {EXEC: "executions", PORT_FORWARD: "connections"}.get(facts.action, "accesses")

@@ -17,6 +17,7 @@ from swarmnet.core.orchestrator.attached import kind_of
 from swarmnet.core.orchestrator.generic_resources import variables
 from swarmnet.core.orchestrator.last_rules import update_rules
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.restarts import earlier_attempts
 from swarmnet.core.orchestrator.templates import (
     as_bytes,
     as_text,
@@ -82,6 +83,9 @@ def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> 
     sent.CopyFrom(task)
     fill_task(state, sent)
     update_rules(state, sent)
+    if task.service_id and sent.spec.restart.max_attempts:
+        slot_tasks = state.get_index(Placement).in_slot(task)
+        assigned.earlier_attempts.CopyFrom(earlier_attempts(task, slot_tasks, sent.spec.restart))
     if assigned.kind == dispatcher.TASK_KIND_LEASE:
         sent.spec.ClearField("endpoint")
     sent.state = types.TASK_STATE_ASSIGNED
@@ -92,6 +96,7 @@ def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> 
         "stand_in",
         "left_behind",
         "volume_warning",
+        "local_restarts",
         "reason",
         "message_crc",
     ):

@@ -487,6 +487,7 @@ class TaskStatus(_message.Message):
     HOST_RESTARTED_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     NETWORK_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    LOCAL_RESTARTS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     state: _types_pb2.TaskState.ValueType
     message: _builtins.str
@@ -507,6 +508,10 @@ class TaskStatus(_message.Message):
     def host_ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PublishedPort]:
         """leases only: the container's published ports, which the scheduler avoids"""
 
+    @_builtins.property
+    def local_restarts(self) -> _types_pb2.LocalRestarts:
+        """as in Task. Since 0.7.0"""
+
     def __init__(
         self,
         *,
@@ -521,10 +526,11 @@ class TaskStatus(_message.Message):
         host_restarted: _builtins.bool = ...,
         reason: _types_pb2.TaskReason.ValueType = ...,
         network_incomplete: _builtins.bool = ...,
+        local_restarts: _types_pb2.LocalRestarts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["local_restarts", b"local_restarts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "message", b"message", "network_incomplete", b"network_incomplete", "reason", b"reason", "retained", b"retained", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "local_restarts", b"local_restarts", "message", b"message", "network_incomplete", b"network_incomplete", "reason", b"reason", "retained", b"retained", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1538,11 +1544,16 @@ class AssignedTask(_message.Message):
     TASK_FIELD_NUMBER: _builtins.int
     SERVICE_NAME_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    EARLIER_ATTEMPTS_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     kind: Global___TaskKind.ValueType
     @_builtins.property
     def task(self) -> _types_pb2.Task:
-        """with its service's current egress rules, egress mode and host port sources"""
+        """with its service's current restart policy, egress rules and mode, and host port sources"""
+
+    @_builtins.property
+    def earlier_attempts(self) -> _types_pb2.RestartAttempts:
+        """those of its slot's other tasks, if there is a limit. Since 0.7.0"""
 
     def __init__(
         self,
@@ -1550,10 +1561,11 @@ class AssignedTask(_message.Message):
         task: _types_pb2.Task | None = ...,
         service_name: _builtins.str = ...,
         kind: Global___TaskKind.ValueType = ...,
+        earlier_attempts: _types_pb2.RestartAttempts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["earlier_attempts", b"earlier_attempts", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "service_name", b"service_name", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier_attempts", b"earlier_attempts", "kind", b"kind", "service_name", b"service_name", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

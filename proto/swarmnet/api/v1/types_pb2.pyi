@@ -3557,6 +3557,7 @@ class Task(_message.Message):
     MESSAGE_CRC_FIELD_NUMBER: _builtins.int
     CHOSEN_NODE_ID_FIELD_NUMBER: _builtins.int
     VOLUME_WARNING_FIELD_NUMBER: _builtins.int
+    LOCAL_RESTARTS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -3631,6 +3632,10 @@ class Task(_message.Message):
     def evicted_at(self) -> _timestamp_pb2.Timestamp:
         """with `eviction`: when that began or last made progress"""
 
+    @_builtins.property
+    def local_restarts(self) -> Global___LocalRestarts:
+        """unset if there were none. Since 0.7.0"""
+
     def __init__(
         self,
         *,
@@ -3665,14 +3670,83 @@ class Task(_message.Message):
         message_crc: _builtins.int = ...,
         chosen_node_id: _builtins.str = ...,
         volume_warning: _builtins.str = ...,
+        local_restarts: Global___LocalRestarts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class LocalRestarts(_message.Message):
+    """The times that a worker started a task again in place, because it had no leader."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    SHORTEST_RUNS_S_FIELD_NUMBER: _builtins.int
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    cause: _builtins.str
+    """how the run before the last restart ended"""
+    spec_version: _builtins.int
+    """the task's, at the last restart"""
+    @_builtins.property
+    def shortest_runs_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """how long up to 32 of the ended runs lasted, for an update's monitor"""
+
+    @_builtins.property
+    def attempts(self) -> Global___RestartAttempts:
+        """the restarts with that version"""
+
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        cause: _builtins.str = ...,
+        shortest_runs_s: _abc.Iterable[_builtins.float] | None = ...,
+        spec_version: _builtins.int = ...,
+        attempts: Global___RestartAttempts | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "cause", b"cause", "count", b"count", "shortest_runs_s", b"shortest_runs_s", "spec_version", b"spec_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LocalRestarts: _TypeAlias = LocalRestarts  # noqa: Y015
+
+@_typing.final
+class RestartAttempts(_message.Message):
+    """Ends that count towards RestartPolicy.max_attempts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    ENDED_AT_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    @_builtins.property
+    def ended_at(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """the Unix times of the last ones, if the policy has a limit and a window"""
+
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        ended_at: _abc.Iterable[_builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "ended_at", b"ended_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestartAttempts: _TypeAlias = RestartAttempts  # noqa: Y015
 
 @_typing.final
 class LocalVolumes(_message.Message):

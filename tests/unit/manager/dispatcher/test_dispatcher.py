@@ -25,7 +25,7 @@ from swarmnet.manager.dispatcher import pusher as dispatcher_pusher
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.liveness import Liveness
 from swarmnet.manager.dispatcher.registration import register
-from swarmnet.manager.dispatcher.service import Statuses
+from swarmnet.manager.dispatcher.statuses import Statuses
 from swarmnet.manager.identity import Caller, CallerRole, set_caller
 
 

@@ -311,9 +311,9 @@ class PassRecorder:
         self.seen: list[str] = []
         monkeypatch.setattr(orchestrator, "_Pass", self._begin)
 
-    def _begin(self, transaction: Transaction, now: float, service_ids: Sequence[str]) -> object:
+    def _begin(self, transaction: Transaction, now: float, service_ids: Sequence[str], *rest) -> object:
         self.seen += service_ids
-        return _PASS(transaction, now, service_ids)
+        return _PASS(transaction, now, service_ids, *rest)
 
     def take(self) -> set[str]:
         seen, self.seen = set(self.seen), []

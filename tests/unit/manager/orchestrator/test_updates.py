@@ -314,7 +314,7 @@ def test_a_rollback_keeps_the_replicas_that_were_added_during_the_update() -> No
 def test_restart_attempts_with_future_times_are_not_counted() -> None:
     policy_ = types.RestartPolicy(max_attempts=1, window=duration(60))
     ends = [
-        types.Task(state=types.TASK_STATE_FAILED, state_at=stamp(at))
+        types.Task(meta={"id": str(at)}, state=types.TASK_STATE_FAILED, state_at=stamp(at))
         for at in (NOW + 3600, NOW + 3610, NOW + 10)
     ]
     assert not may_restart(ends[1], ends[:2], policy_)

@@ -65,7 +65,7 @@ class Session:
 
     `connect` opens a channel to an address, `hello` builds the node's current Hello, and `sign` signs with
     the key named in it. `assigned` receives assignments, `answer` handles node queries, and `explain` may
-    refine a connection error.
+    refine a connection error. `set_alone` learns whether this node has neither a leader nor a refusal.
     """
 
     def __init__(
@@ -79,7 +79,9 @@ class Session:
         answer: Answering,
         explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]] = keep_error,
         sign: Callable[[bytes], bytes],
+        set_alone: Callable[[bool], None] = lambda is_alone: None,
     ) -> None:
+        self._set_alone = set_alone
         self._managers = managers
         self._explain = explain
         self._sign = sign
@@ -200,6 +202,7 @@ class Session:
                         return removed
                     lasted_s = asyncio.get_running_loop().time() - began if self._connected else 0.0
                     self._connected = ""
+                    self._set_alone(self.refusal is None)
                     if lasted_s > _SHORT_S:
                         pause_s = FIRST_PAUSE_S
                         break
@@ -284,6 +287,7 @@ class Session:
             log.info("session established", manager=manager.address)
             self._connected, self._answer_timeout_s = manager.address, ANSWER_TIMEOUT_S
             self._failures.clear()
+            self._set_alone(False)
         if assignment.heartbeat_period_ms:
             self._state.heartbeat_s = assignment.heartbeat_period_ms / 1000
         if self._stream is not None:

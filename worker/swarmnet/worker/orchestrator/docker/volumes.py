@@ -12,11 +12,13 @@ from aiodocker import DockerError
 from aiodocker.volumes import DockerVolume
 from aiohttp import ClientError
 
+from swarmnet.api.v1.types_pb2 import MOUNT_TYPE_BIND, Mount
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.orchestrator.mounts import FILE_SYSTEMS
 from swarmnet.worker.orchestrator.docker.client import Engine, translate_errors, untyped
 
 _TIMEOUT_S: Final = 5.0
+_RETRY_S: Final = 1.0
 _ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 
 
@@ -53,6 +55,16 @@ class EngineVolumes:
             return None
         on_disk = (each for each in volumes if (each.get("Options") or {}).get("type") not in FILE_SYSTEMS)
         return [each["Name"] for each in on_disk if not _ANONYMOUS.fullmatch(each["Name"])]
+
+    async def resolve(self, mount: Mount) -> Mount:
+        """Return a volume's mount as the engine defines it, whoever created it. Wait for a silent engine."""
+        while (volumes := await self._ask({"name": [mount.source]})) is None:  # noqa: ASYNC110
+            await asyncio.sleep(_RETRY_S)
+        for each in (volume for volume in volumes if volume["Name"] == mount.source):
+            if each["Driver"] == "local" and not each.get("Options"):
+                return Mount(type=MOUNT_TYPE_BIND, source=each["Mountpoint"])
+            return Mount(type=mount.type, volume_driver=each["Driver"], volume_options=each.get("Options"))
+        return mount
 
     async def _list(self) -> list[dict[str, Any]]:
         return await self._ask({"label": [self._owner]}) or []

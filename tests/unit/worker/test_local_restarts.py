@@ -1,0 +1,239 @@
+"""Which tasks a worker without a leader starts again, when, and what it reports."""
+
+import asyncio
+import shutil
+
+import pytest
+from tests.unit.worker.test_worker_agent import TASK, Bench, task
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.types_pb2 import TASK_STATE_FAILED as FAILED
+from swarmnet.api.v1.types_pb2 import TASK_STATE_PREPARING as PREPARING
+from swarmnet.api.v1.types_pb2 import TASK_STATE_RUNNING as RUNNING
+from swarmnet.worker.agent import Agent
+from swarmnet.worker.orchestrator.local_restarts import shared_storage
+from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
+from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
+from swarmnet.worker.orchestrator.reconciler import TaskReconciler
+
+
+class Worker:
+    """An agent whose passes the test runs, on the test's clock."""
+
+    def __init__(self, folder):
+        self.bench, self.folder, self.now = Bench(folder / "endpoints.json"), folder / "histories", 100.0
+        self.tasks, self.woken = self.bench.tasks, asyncio.Event()
+        self.tasks.has_exited = lambda _: False
+        self.storage = asyncio.get_running_loop().create_future()
+        self._start_process()
+
+    def _start_process(self):
+        self.reported = None
+        self.restarter = Restarter(HistoryFiles(self.folder), self._find_shared, self.woken.set)
+        tasks = TaskReconciler(self.tasks, lambda: None, self.restarter)
+        self.agent = Agent(self.bench.network, tasks, lambda all_, _: setattr(self, "reported", all_[TASK]))
+
+    async def _find_shared(self, _):
+        return await self.storage
+
+    async def run_alone(self, earlier=0, service_id="s", **spec):
+        self.assignment = dispatcher.Assignment(node_id="n", tasks=[task(service_id=service_id, spec=spec)])
+        self.assignment.tasks[0].earlier_attempts.count = earlier
+        await self.connect()
+        self.restarter.set_alone(True)
+        await self.wait(0)
+
+    async def connect(self):
+        self.restarter.set_alone(False)
+        self.agent.assign(self.assignment)
+        await self.wait(0)
+
+    async def restart(self):
+        self._start_process()
+        self.restarter.set_alone(True)
+        self.agent.resume(self.assignment)
+        await self.wait(0)
+
+    async def wait(self, seconds):
+        """Let time pass, and report whether the task then runs."""
+        self.now += seconds
+        for _ in range(2):
+            await self.agent.reconcile(self.now)
+        return self.tasks.is_alive(TASK)
+
+    async def end(self, state=FAILED, **fields):
+        self.tasks.known[TASK] = dispatcher.TaskStatus(task_id=TASK, state=state, message="boom", **fields)
+        await self.wait(0)
+
+    async def survives_crash(self):
+        await self.end()
+        return await self.wait(10)
+
+
+@pytest.fixture
+async def worker(tmp_path):
+    return Worker(tmp_path)
+
+
+@pytest.mark.parametrize(("delay_s", "wait_s"), [(0, 3), (20, 20)])
+async def test_task_restarts_after_its_delay_and_only_the_count_is_reported(worker, delay_s, wait_s):
+    await worker.run_alone(restart={"delay": {"seconds": delay_s}})
+    await worker.wait(7)
+    await worker.end()
+    assert worker.restarter.next_deadline(worker.now) == worker.now + wait_s
+    assert not await worker.wait(wait_s - 0.5)
+    assert (worker.reported.state, worker.agent.own_tasks()[0].task.state) == (PREPARING, FAILED)
+    assert await worker.wait(0.5)
+    counted = worker.reported.local_restarts
+    assert worker.reported.state == RUNNING
+    assert (counted.count, counted.cause, counted.shortest_runs_s) == (1, "boom", [7])
+
+
+async def test_end_is_reported_if_a_leader_returns_during_the_delay(worker):
+    await worker.run_alone()
+    await worker.end()
+    await worker.connect()
+    assert not await worker.wait(60)
+    assert worker.reported.state == FAILED
+
+
+@pytest.mark.parametrize(
+    ("options", "end"),
+    [
+        ({"mode": types.SERVICE_MODE_REPLICATED_JOB}, {}),
+        ({"service_id": ""}, {}),
+        ({"restart": {"condition": types.RESTART_CONDITION_NONE}}, {}),
+        (
+            {"restart": {"condition": types.RESTART_CONDITION_ON_FAILURE}},
+            {"state": types.TASK_STATE_COMPLETE},
+        ),
+        ({"restart": {"max_attempts": 2}, "earlier": 2}, {}),
+        ({"secrets": [{"id": "lost"}]}, {}),
+        ({}, {"state": types.TASK_STATE_SHUTDOWN}),
+        ({}, {"host_restarted": True}),
+    ],
+)
+async def test_end_that_may_not_be_repaired_is_reported(worker, options, end):
+    await worker.run_alone(**options)
+    await worker.end(**end)
+    assert not await worker.wait(60)
+    assert worker.reported.state == end.get("state", FAILED)
+
+
+async def test_task_that_was_told_to_stop_stays_down(worker):
+    await worker.run_alone()
+    worker.assignment.tasks[0].task.desired_state = types.TASK_STATE_SHUTDOWN
+    await worker.restart()
+    assert not await worker.survives_crash()
+
+
+@pytest.mark.parametrize("depart", [Agent.withdraw, Agent.prepare_to_leave])
+async def test_nothing_restarts_on_a_departing_host(worker, depart):
+    await worker.run_alone()
+    departing = asyncio.create_task(depart(worker.agent))
+    await asyncio.sleep(0)
+    assert not await worker.survives_crash()
+    departing.cancel()
+
+
+async def test_limit_covers_the_managers_attempts_and_survives_the_worker(worker):
+    await worker.run_alone(earlier=1, restart={"max_attempts": 3})
+    assert await worker.survives_crash()
+    await worker.restart()
+    assert await worker.survives_crash()
+    await worker.restart()
+    assert not await worker.survives_crash()
+    assert "restart policy" in worker.agent.own_tasks()[0].task.message
+    await worker.connect()
+    assert (worker.reported.state, worker.reported.local_restarts.count) == (FAILED, 2)
+
+
+async def test_attempts_outside_the_window_do_not_count(worker):
+    await worker.run_alone(restart={"max_attempts": 1, "window": {"seconds": 60}})
+    assert await worker.survives_crash()
+    await worker.wait(60)
+    assert await worker.survives_crash()
+    assert not await worker.survives_crash()
+
+
+@pytest.mark.parametrize("stateful", [False, True])
+@pytest.mark.parametrize("past", ["withheld", "sent", "unknown"])
+async def test_stateful_task_restarts_only_if_no_leader_can_know_of_its_end(worker, stateful, past):
+    await worker.run_alone(stateful=stateful)
+    await worker.end()
+    if past == "sent":
+        await worker.connect()
+    elif past == "unknown":
+        shutil.rmtree(worker.folder)
+    await worker.restart()
+    assert await worker.wait(60) == (not stateful or past == "withheld")
+
+
+async def test_restarted_worker_first_looks_for_a_leader(worker):
+    await worker.run_alone()
+    await worker.end()
+    worker.now += 60
+    await worker.restart()
+    assert [await worker.wait(2), await worker.wait(1)] == [False, True]
+
+
+async def test_task_that_cannot_start_backs_off(worker):
+    await worker.run_alone()
+    waits = []
+    for _ in range(7):
+        await worker.end(types.TASK_STATE_REJECTED)
+        waits.append(worker.restarter.next_deadline(worker.now) - worker.now)
+        assert await worker.wait(waits[-1])
+    assert waits == [5, 6, 12, 24, 48, 60, 60]
+
+
+@pytest.mark.parametrize("shared", ["", "/data is shared"])
+async def test_task_restarts_only_once_its_storage_is_known_to_be_local(worker, shared):
+    await worker.run_alone(mounts=[{"source": "/srv", "target": "/data"}])
+    assert not await worker.survives_crash()
+    worker.woken.clear()
+    worker.storage.set_result(shared)
+    await worker.woken.wait()
+    assert await worker.wait(0) == (not shared)
+
+
+def bind(source, **fields):
+    return types.Mount(type=types.MOUNT_TYPE_BIND, source=source, target="/d", **fields)
+
+
+def volume(name="v", driver="", **options):
+    kind = types.MOUNT_TYPE_VOLUME
+    return types.Mount(type=kind, source=name, target="/d", volume_driver=driver, volume_options=options)
+
+
+@pytest.mark.parametrize(
+    ("mount", "kind"),
+    [
+        (bind("/x/nas-copy"), ""),
+        (bind("/x/nas/db"), "nfs4"),
+        (bind("/x/nas/db", read_only=True), ""),
+        (bind("/x/nas/cache"), ""),
+        (bind("/x"), "nfs4"),
+        (bind("link"), "nfs4"),
+        (bind("/y/a b"), "fuse.glusterfs"),
+        (volume(), ""),
+        (volume(type="tmpfs", device="tmpfs"), ""),
+        (volume(type="cifs", device="//nas/db"), "cifs"),
+        (volume(type="none", o="rw,bind", device="/x/nas"), "nfs4"),
+        (volume(driver="ebs"), "volume plugin ebs"),
+        (volume("made-by-hand"), "nfs"),
+    ],
+)
+async def test_shared_storage_is_found(monkeypatch, tmp_path, mount, kind):
+    kinds = {"/": "ext4", "/x/nas": "nfs4", "/x/nas/cache": "xfs", r"/y/a\040b": "fuse.glusterfs"}
+    table = [f"2 1 0:1 / {point} rw shared:1 - {each} device rw\n" for point, each in kinds.items()]
+    monkeypatch.setattr(shared_storage, "mount_table", lambda: table)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "link").symlink_to("/x/nas/db")
+
+    async def resolve(_, named):
+        return volume(type="nfs") if named.source == "made-by-hand" else bind("/z")
+
+    found = await shared_storage.SharedStorage(resolve).find(types.Task(spec={"mounts": [mount]}))
+    assert found == (kind and f"/d is on shared storage ({kind})")

@@ -1,0 +1,163 @@
+"""Restarts services' tasks in place while the worker has no leader.
+
+An end is either reported or repaired. A repaired task keeps its id and addresses, so peers need nothing from
+a manager, and the managers see a task that never stopped, with a count of its restarts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+import structlog
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
+from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment
+from swarmnet.worker.orchestrator.local_restarts.history import MIN_DELAY_S, History
+from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
+from swarmnet.worker.orchestrator.task_spec import has_ended
+
+log = structlog.get_logger()
+
+_RECONNECT_S: Final = 0.5
+"""The wait after a session ends. It also defers restarts to a pass that has the session's last assignment."""
+
+
+class Restarter:
+    """Decides which ends are withheld from the managers, and when those tasks start again.
+
+    `find_shared` describes a task's shared storage, if any. `wake` requests a reconciliation pass.
+    """
+
+    def __init__(
+        self,
+        histories: HistoryFiles,
+        find_shared: Callable[[types.Task], Coroutine[Any, Any, str]],
+        wake: Callable[[], None],
+    ) -> None:
+        self._histories, self._find_shared, self._wake = histories, find_shared, wake
+        self._is_alone = False
+        self._wait_s = MIN_DELAY_S
+        self._not_before: float | None = None
+        self._checks: dict[str, asyncio.Task[str]] = {}
+        self._withheld: dict[str, float] = {}
+        """When each task whose end is withheld may start; infinite while its storage is being examined."""
+        self._obstacles: dict[str, str] = {}
+        self.due: frozenset[str] = frozenset()
+        """The ids of the tasks to start in this pass."""
+
+    def set_alone(self, is_alone: bool) -> None:
+        """Record whether this worker lacks a leader, and no manager has refused it."""
+        if is_alone != self._is_alone:
+            self._is_alone, self._not_before = is_alone, None
+            self._wake()
+        if not is_alone:
+            self._wait_s = _RECONNECT_S
+
+    def review(self, assignment: TaskAssignment, known: Mapping[str, TaskStatus], now: float) -> None:
+        """Decide about each ended task. An end that is not withheld is first saved as reported."""
+        self._histories.keep_only(assignment.tasks)
+        if self._not_before is None:
+            self._not_before = now + self._wait_s
+        self._withheld, self._obstacles = {}, {}
+        for task_id, assigned in assignment.tasks.items():
+            if (status := known.get(task_id)) is None or not _is_kept_running(assigned.task):
+                continue
+            saved = self._histories.get(task_id)
+            # Without a history, an earlier worker may have reported the end.
+            history = (saved or History(was_reported=not _is_running(status))).observe(status, now)
+            if has_ended(status):
+                if self._is_alone and assigned.should_run and assignment.may_restart:
+                    self._review_end(assigned, status, history, assignment.blobs)
+                if task_id not in self._withheld and not history.was_reported:
+                    history = replace(history, was_reported=True)
+            if history is not saved:
+                self._histories.put(task_id, history)
+        for task_id in self._checks.keys() - self._withheld.keys() - self._obstacles.keys():
+            self._checks.pop(task_id).cancel()
+        self.due = frozenset(id_ for id_, due_at in self._withheld.items() if now >= due_at)
+
+    def _review_end(
+        self, assigned: AssignedTask, end: TaskStatus, history: History, blobs: Mapping[str, bytes]
+    ) -> None:
+        task, earlier = assigned.task, assigned.earlier_attempts
+        obstacle = history.obstacle(task, end, earlier=earlier, blob_ids=blobs, boot_time=_boot_time())
+        if (found := obstacle or self._shared_storage(task)) is None:
+            self._withheld[end.task_id] = math.inf
+        elif found:
+            self._obstacles[end.task_id] = found
+        else:
+            self._withheld[end.task_id] = max(history.due_at(task), self._not_before or 0)
+
+    def _shared_storage(self, task: types.Task) -> str | None:
+        """Return the result of `find_shared`, or None until there is one."""
+        if not task.spec.mounts:
+            return ""
+        if (check := self._checks.get(task.meta.id)) is None:
+            check = self._checks[task.meta.id] = asyncio.create_task(self._find_shared(task))
+            check.add_done_callback(lambda _: self._wake())
+        if not check.done():
+            return None
+        return f"its mounts cannot be examined: {error}" if (error := check.exception()) else check.result()
+
+    def record_start(self, task: types.Task, end: TaskStatus | None) -> None:
+        """Record that a task is about to start: for the first time, or again after `end`."""
+        task_id = task.meta.id
+        if (history := self._histories.get(task_id)) is None:
+            if _is_kept_running(task):
+                self._histories.put(task_id, History())
+        elif end is not None:
+            self._histories.put(task_id, history := history.restarted(task, end, _boot_time()))
+            del self._withheld[task_id]
+            self._checks.pop(task_id, None)
+            log.warning("restarting task without a leader", task=task_id, count=history.restarts.count)
+
+    def restarts_of(self, task_id: str) -> types.LocalRestarts | None:
+        history = self._histories.get(task_id)
+        return history.restarts if history is not None and history.restarts.count else None
+
+    def for_report(self, status: TaskStatus) -> TaskStatus:
+        """Return the status for the managers. A new stream sends it before a leader accepts the session."""
+        if status.task_id in self._withheld:  # managers ignore a step back
+            status = TaskStatus(task_id=status.task_id, state=types.TASK_STATE_PREPARING)
+        if (restarts := self.restarts_of(status.task_id)) is None:
+            return status
+        counted = TaskStatus(local_restarts=restarts)
+        if status.state == types.TASK_STATE_PREPARING:  # the managers still show it as running
+            counted.hint = "it is starting again, and gets no requests until it is healthy"
+        counted.MergeFrom(status)
+        return counted
+
+    def outlook(self, task_id: str) -> str:
+        """Say whether an ended task will start again. With a leader, return ""."""
+        if task_id in self._obstacles:
+            return f"not restarted, because {self._obstacles[task_id]}"
+        if self._withheld.get(task_id) == math.inf:
+            return "waiting for its mounts to be examined"
+        return "it restarts after its delay" if task_id in self._withheld else ""
+
+    def next_deadline(self, now: float) -> float | None:
+        return min((each for each in self._withheld.values() if now < each < math.inf), default=None)
+
+    def close(self) -> None:
+        while self._checks:
+            self._checks.popitem()[1].cancel()
+
+
+def _is_kept_running(task: types.Task) -> bool:
+    """Report whether a task is a service's, as opposed to a job's or a command of `swarmnet run`."""
+    return bool(task.service_id) and not is_job(task.spec)
+
+
+def _is_running(status: TaskStatus) -> bool:
+    return status.state == types.TASK_STATE_RUNNING
+
+
+def _boot_time() -> float:
+    return time.time() - asyncio.get_running_loop().time()
