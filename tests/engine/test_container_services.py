@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import SWARMNET, Swarm, address, run_dir
+from tests.e2e.labs import SWARMNET, Swarm, address, run_cli_on, run_dir
 from tests.e2e.terminal import Terminal
 from tests.engine import engine as engines
 from tests.engine import registry
@@ -83,7 +83,10 @@ def test_containers_and_processes_reach_each_other(swarm: tuple[Swarm, Engine]) 
     assert "swarm-scoped network (front) is not compatible with `docker create` or `docker run`" in refused
     for task in (web[0], client[0]):
         assert cli.ask(f"exec {task['ID']} hostname") == task["Name"].replace(".", "-") + "\n"
-    _check_exec(run_dir(cli.lab, "m1"), web[0]["ID"])
+    for host in ("m1", _HOST):
+        _check_exec(run_dir(cli.lab, host), web[0]["ID"])
+    cli.ask(f"exec {web[0]['ID']} busybox dd if=/etc/hostname of=/proc/1/fd/1")
+    eventually(lambda: "| web-" in run_cli_on(cli.lab, _HOST, "logs web").out, "the worker shows the log")
     cli.ask(f"exec {web[0]['ID']} busybox httpd -p 127.0.0.1:81 -h /etc")
     with forwarding(cli.lab, "m1", web[0]["ID"], 81) as forward:
         fetched = cli.lab.run("m1", ["busybox", "wget", "-qO-", f"http://127.0.0.1:{forward.port}/hostname"])

@@ -987,6 +987,7 @@ async def test_saved_assignment_keeps_running_tasks_but_starts_and_reports_nothi
     await bench.agent.reconcile(1)
     assert [each.id for each in bench.kernel.desired[-1].sandboxes] == [TASK]
     assert (bench.tasks.specs, bench.reports.qsize()) == ({}, 0)
+    assert [each.task.meta.id for each in bench.agent.own_tasks()] == [TASK, "w" * 25]
     bench.agent.assign(saved)
     await bench.agent.reconcile(2)
     assert (list(bench.tasks.specs), bench.reports.qsize()) == (["w" * 25], 1)

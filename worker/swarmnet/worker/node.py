@@ -195,6 +195,7 @@ class Worker:
             info.data_path_port, info.has_lanes = member.data_path_port, member.has_lanes
             info.error = member.last_error
             info.refused.update(member.refused())
+            info.down_tasks.extend(member.down_tasks())
             statuses = member.executor.statuses().values()
             info.running_tasks = sum(1 for s in statuses if s.state and not has_ended(s))
         return info
@@ -333,11 +334,15 @@ class Worker:
 
         Raise FailedPrecondition outside a swarm, and Unavailable if no manager answers at any of them.
         """
+        return local.ReconnectResponse(answered=await self.require_member().reconnect(request.addresses))
+
+    def require_member(self) -> Membership:
+        """Return the worker's components in its swarm. Raise FailedPrecondition outside a swarm."""
         if (member := self._member) is None:
             raise FailedPrecondition(
                 "This node is not part of a swarm", hint="Join one: see `swarmnet swarm join --help`."
             )
-        return local.ReconnectResponse(answered=await member.reconnect(request.addresses))
+        return member
 
     async def manage_images(self, question: ImagesQuestion) -> NodeImages:
         """List, load or remove images in this host's image store, in a swarm or not."""

@@ -18,7 +18,7 @@ from typing import Final, TextIO
 
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, TerminalSize
 from swarmnet.cli.commands.service.logs import sanitize_line
-from swarmnet.cli.connection.manager import Manager
+from swarmnet.cli.commands.task_source import TaskSource
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 
 _CHUNK_BYTES: Final = 32 * 1024
@@ -33,7 +33,7 @@ _INCOMPLETE: Final = re.compile(
 """Matches an incomplete UTF-8 character, colour sequence or CR LF at the end of a chunk."""
 
 
-def run_session(manager: Manager, spec: ExecSpec) -> int:
+def run_session(source: TaskSource, spec: ExecSpec) -> int:
     """Run the command in its task, relay its input and output, and return its exit status."""
     if spec.tty and (size := _size()) is not None:
         spec.size.CopyFrom(size)
@@ -43,7 +43,7 @@ def run_session(manager: Manager, spec: ExecSpec) -> int:
     }
     reader = _Reader()
     with _signals(terminal=spec.tty) as caught, _raw(wanted=spec.tty and spec.stdin):
-        for output in manager.ExecSession(_inputs(spec, caught)):
+        for output in source.execute(_inputs(spec, caught)):
             kind = output.WhichOneof("message")
             if kind in {"out", "err"}:
                 _write_output(output.out or output.err, writers[kind], reader, terminal=spec.tty)

@@ -121,6 +121,7 @@ def _summary(info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
         pairs += [("Manager", info.manager_id or "none"), ("Running tasks", info.running_tasks)]
     if info.cluster_store:
         pairs += [("Cluster store", info.cluster_store), ("Running tasks", info.running_tasks)]
+    pairs += (("Task down", f"{each.name} ({each.reason})") for each in info.down_tasks)
     pairs += (("Condition", describe(each, "this host").message) for each in info.conditions)
     if info.refused:
         pairs.append(("Refused", {name.lower(): info.refused[name] for name in sorted(info.refused)}))

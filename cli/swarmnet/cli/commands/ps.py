@@ -1,14 +1,14 @@
-"""`swarmnet ps`: the tasks of the whole swarm."""
+"""`swarmnet ps`: the tasks of the whole swarm, or of this node."""
 
 from __future__ import annotations
 
 import click
 
-from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.node_refs import resolve_filters
 from swarmnet.cli.commands.service.show import print_tasks
 from swarmnet.cli.commands.service.view import HISTORY_PREFIX, TASK_FILTERS, task_rows
+from swarmnet.cli.commands.task_source import local_option, task_source
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import list_options
 from swarmnet.cli.parsing.filters import Filter
@@ -18,18 +18,21 @@ from swarmnet.cli.parsing.groups import DockerCommand
 @click.command(cls=DockerCommand)
 @click.option("-a", "--all", "everything", is_flag=True, help="Also show tasks that have stopped.")
 @list_options("name, id, node, desired-state")
+@local_option
 @click.pass_obj
 def ps(session: Session, *, everything: bool, format_: str, quiet: bool, filters: tuple[str, ...],
-       no_trunc: bool) -> None:  # fmt: skip
+       no_trunc: bool, local: bool) -> None:  # fmt: skip
     """List the tasks of all services, sorted by node.
+
+    On a worker's host without a manager, or with --local, only this node's tasks are listed.
 
     \b
     Example:
       swarmnet ps --filter node=w1 --format '{{.Name}} {{.CurrentState}}'
     """
-    matches = Filter(resolve_filters(session, filters), TASK_FILTERS)
-    answer = session.manager.ListTasks(control_pb2.ListTasksRequest())
-    nodes = session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes
+    with task_source(session, local=local) as source:
+        matches = Filter(resolve_filters(session, filters, lambda *_: source.own_node_id()), TASK_FILTERS)
+        answer, hostnames = source.tasks(), source.hostnames()
     tasks = [
         task
         for task in answer.tasks
@@ -37,7 +40,7 @@ def ps(session: Session, *, everything: bool, format_: str, quiet: bool, filters
     ]
     rows = [
         {**row, "Name": row["Name"].removeprefix(HISTORY_PREFIX)}
-        for row in task_rows(tasks, {view.node.meta.id: view.node.hostname for view in nodes}, answer.hints)
+        for row in task_rows(tasks, hostnames, answer.hints)
     ]
     rows.sort(key=lambda row: (not row["Node"], row["Node"]))
     print_tasks(filter(matches, rows), format_, quiet=quiet, no_trunc=no_trunc)

@@ -33,6 +33,7 @@ class Session:
             )
         self._environment = environment
         self._context = context
+        self.has_manager_option = bool(host or context)
         self._host = host or ("" if context else environment.get("SWARMNET_HOST", ""))
         self.run_dir = environment.get("SWARMNET_RUN_DIR") or DEFAULT_RUN_DIR
 

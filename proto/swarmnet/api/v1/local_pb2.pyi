@@ -23,6 +23,62 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class GetTaskHostRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTaskHostRequest: _TypeAlias = GetTaskHostRequest  # noqa: Y015
+
+@_typing.final
+class TaskHost(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    HAS_MANAGER_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    hostname: _builtins.str
+    has_manager: _builtins.bool
+    """the host has a manager's address or state, even if it is stopped"""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        hostname: _builtins.str = ...,
+        has_manager: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_manager", b"has_manager", "hostname", b"hostname", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskHost: _TypeAlias = TaskHost  # noqa: Y015
+
+@_typing.final
+class ListOwnTasksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListOwnTasksRequest: _TypeAlias = ListOwnTasksRequest  # noqa: Y015
+
+@_typing.final
 class GetInfoRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -82,6 +138,7 @@ class LocalInfo(_message.Message):
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
     ABILITIES_FIELD_NUMBER: _builtins.int
+    DOWN_TASKS_FIELD_NUMBER: _builtins.int
     role: _types_pb2.Role.ValueType
     """the kind of daemon"""
     state: _builtins.str
@@ -136,6 +193,10 @@ class LocalInfo(_message.Message):
     def abilities(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.HostAbility]:
         """worker in a swarm or in store mode: as in NodeCapabilities"""
 
+    @_builtins.property
+    def down_tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DownTask]:
+        """worker in a swarm. Since 0.7.0"""
+
     def __init__(
         self,
         *,
@@ -160,14 +221,44 @@ class LocalInfo(_message.Message):
         cluster_version: _builtins.int = ...,
         version_held_by: _abc.Iterable[_builtins.str] | None = ...,
         abilities: _abc.Iterable[_types_pb2.HostAbility] | None = ...,
+        down_tasks: _abc.Iterable[Global___DownTask] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abilities", b"abilities", "advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "error", b"error", "esp_offload", b"esp_offload", "has_lanes", b"has_lanes", "local_address", b"local_address", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abilities", b"abilities", "advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "down_tasks", b"down_tasks", "error", b"error", "esp_offload", b"esp_offload", "has_lanes", b"has_lanes", "local_address", b"local_address", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LocalInfo: _TypeAlias = LocalInfo  # noqa: Y015
+
+@_typing.final
+class DownTask(_message.Message):
+    """A service's task that should run on this node, but has ended, or has not started while no manager is connected."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    name: _builtins.str
+    """such as web.1"""
+    reason: _builtins.str
+    """its state and message, for people"""
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "reason", b"reason", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DownTask: _TypeAlias = DownTask  # noqa: Y015
 
 @_typing.final
 class InitRequest(_message.Message):

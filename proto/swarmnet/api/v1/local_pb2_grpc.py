@@ -3,6 +3,8 @@
 import grpc
 import warnings
 
+from swarmnet.api.v1 import control_pb2 as swarmnet_dot_api_dot_v1_dot_control__pb2
+from swarmnet.api.v1 import execution_pb2 as swarmnet_dot_api_dot_v1_dot_execution__pb2
 from swarmnet.api.v1 import images_pb2 as swarmnet_dot_api_dot_v1_dot_images__pb2
 from swarmnet.api.v1 import local_pb2 as swarmnet_dot_api_dot_v1_dot_local__pb2
 
@@ -960,6 +962,219 @@ class ImageStore:
             '/swarmnet.api.v1.ImageStore/Manage',
             swarmnet_dot_api_dot_v1_dot_images__pb2.ImagesQuestion.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_images__pb2.NodeImages.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class NodeTasksStub:
+    """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
+    separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
+    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.GetTaskHost = channel.unary_unary(
+                '/swarmnet.api.v1.NodeTasks/GetTaskHost',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.GetTaskHostRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_local__pb2.TaskHost.FromString,
+                _registered_method=True)
+        self.ListOwnTasks = channel.unary_unary(
+                '/swarmnet.api.v1.NodeTasks/ListOwnTasks',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.ListOwnTasksRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ListTasksResponse.FromString,
+                _registered_method=True)
+        self.Logs = channel.unary_stream(
+                '/swarmnet.api.v1.NodeTasks/Logs',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ServiceLogsRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ServiceLogsPiece.FromString,
+                _registered_method=True)
+        self.Exec = channel.stream_stream(
+                '/swarmnet.api.v1.NodeTasks/Exec',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_execution__pb2.ExecInput.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_execution__pb2.ExecOutput.FromString,
+                _registered_method=True)
+
+
+class NodeTasksServicer:
+    """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
+    separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
+    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    """
+
+    def GetTaskHost(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListOwnTasks(self, request, context):
+        """Lists the tasks in the states that the worker sees. A spec has only the name, image, mode and endpoint.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Logs(self, request, context):
+        """Like Control.ServiceLogs.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Exec(self, request_iterator, context):
+        """Like Control.ExecSession, but INVALID_ARGUMENT for a port. It is recorded in the worker's log, not as an event.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_NodeTasksServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'GetTaskHost': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTaskHost,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_local__pb2.GetTaskHostRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.TaskHost.SerializeToString,
+            ),
+            'ListOwnTasks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListOwnTasks,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_local__pb2.ListOwnTasksRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ListTasksResponse.SerializeToString,
+            ),
+            'Logs': grpc.unary_stream_rpc_method_handler(
+                    servicer.Logs,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ServiceLogsRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.ServiceLogsPiece.SerializeToString,
+            ),
+            'Exec': grpc.stream_stream_rpc_method_handler(
+                    servicer.Exec,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_execution__pb2.ExecInput.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_execution__pb2.ExecOutput.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'swarmnet.api.v1.NodeTasks', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('swarmnet.api.v1.NodeTasks', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class NodeTasks:
+    """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
+    separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
+    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    """
+
+    @staticmethod
+    def GetTaskHost(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.NodeTasks/GetTaskHost',
+            swarmnet_dot_api_dot_v1_dot_local__pb2.GetTaskHostRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_local__pb2.TaskHost.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListOwnTasks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.NodeTasks/ListOwnTasks',
+            swarmnet_dot_api_dot_v1_dot_local__pb2.ListOwnTasksRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ListTasksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Logs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/swarmnet.api.v1.NodeTasks/Logs',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ServiceLogsRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.ServiceLogsPiece.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Exec(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/swarmnet.api.v1.NodeTasks/Exec',
+            swarmnet_dot_api_dot_v1_dot_execution__pb2.ExecInput.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_execution__pb2.ExecOutput.FromString,
             options,
             channel_credentials,
             insecure,

@@ -5,6 +5,8 @@ isort:skip_file
 
 from collections import abc as _abc
 from grpc import aio as _aio
+from swarmnet.api.v1 import control_pb2 as _control_pb2
+from swarmnet.api.v1 import execution_pb2 as _execution_pb2
 from swarmnet.api.v1 import images_pb2 as _images_pb2
 from swarmnet.api.v1 import local_pb2 as _local_pb2
 import abc as _abc_1
@@ -426,3 +428,76 @@ class ImageStoreServicer(metaclass=_abc_1.ABCMeta):
         """Lists, removes and loads images in this host's image store."""
 
 def add_ImageStoreServicer_to_server(servicer: ImageStoreServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class NodeTasksStub:
+    """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
+    separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
+    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> NodeTasksAsyncStub: ...
+    GetTaskHost: _grpc.UnaryUnaryMultiCallable[_local_pb2.GetTaskHostRequest, _local_pb2.TaskHost]
+    ListOwnTasks: _grpc.UnaryUnaryMultiCallable[_local_pb2.ListOwnTasksRequest, _control_pb2.ListTasksResponse]
+    """Lists the tasks in the states that the worker sees. A spec has only the name, image, mode and endpoint."""
+    Logs: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsPiece]
+    """Like Control.ServiceLogs."""
+    Exec: _grpc.StreamStreamMultiCallable[_execution_pb2.ExecInput, _execution_pb2.ExecOutput]
+    """Like Control.ExecSession, but INVALID_ARGUMENT for a port. It is recorded in the worker's log, not as an event."""
+
+@_typing.type_check_only
+class NodeTasksAsyncStub(NodeTasksStub):
+    """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
+    separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
+    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetTaskHost: _aio.UnaryUnaryMultiCallable[_local_pb2.GetTaskHostRequest, _local_pb2.TaskHost]  # type: ignore[assignment]
+    ListOwnTasks: _aio.UnaryUnaryMultiCallable[_local_pb2.ListOwnTasksRequest, _control_pb2.ListTasksResponse]  # type: ignore[assignment]
+    """Lists the tasks in the states that the worker sees. A spec has only the name, image, mode and endpoint."""
+    Logs: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsPiece]  # type: ignore[assignment]
+    """Like Control.ServiceLogs."""
+    Exec: _aio.StreamStreamMultiCallable[_execution_pb2.ExecInput, _execution_pb2.ExecOutput]  # type: ignore[assignment]
+    """Like Control.ExecSession, but INVALID_ARGUMENT for a port. It is recorded in the worker's log, not as an event."""
+
+class NodeTasksServicer(metaclass=_abc_1.ABCMeta):
+    """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
+    separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
+    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    """
+
+    @_abc_1.abstractmethod
+    def GetTaskHost(
+        self,
+        request: _local_pb2.GetTaskHostRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_local_pb2.TaskHost, _abc.Awaitable[_local_pb2.TaskHost]]: ...
+
+    @_abc_1.abstractmethod
+    def ListOwnTasks(
+        self,
+        request: _local_pb2.ListOwnTasksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListTasksResponse, _abc.Awaitable[_control_pb2.ListTasksResponse]]:
+        """Lists the tasks in the states that the worker sees. A spec has only the name, image, mode and endpoint."""
+
+    @_abc_1.abstractmethod
+    def Logs(
+        self,
+        request: _control_pb2.ServiceLogsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.ServiceLogsPiece], _abc.AsyncIterator[_control_pb2.ServiceLogsPiece]]:
+        """Like Control.ServiceLogs."""
+
+    @_abc_1.abstractmethod
+    def Exec(
+        self,
+        request_iterator: _MaybeAsyncIterator[_execution_pb2.ExecInput],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_execution_pb2.ExecOutput], _abc.AsyncIterator[_execution_pb2.ExecOutput]]:
+        """Like Control.ExecSession, but INVALID_ARGUMENT for a port. It is recorded in the worker's log, not as an event."""
+
+def add_NodeTasksServicer_to_server(servicer: NodeTasksServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

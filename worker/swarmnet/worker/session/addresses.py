@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -90,6 +90,11 @@ class KnownManagers:
     def set_local(self, manager: LocalInfo) -> None:
         """Record the status of this host's manager daemon, which may belong to another swarm or to none."""
         self._local = manager
+
+    def is_any_at(self, own_addresses: Collection[str]) -> bool:
+        """Report whether a current manager has one of this host's IP addresses, or was last seen here."""
+        hosts = map(hostport.host_of, self._known.values())
+        return self._local.node_id in self._known or any(each in own_addresses for each in hosts)
 
     def _routes_to(self, node_id: str) -> list[str]:
         """Return a manager's addresses. This host's is tried first at one that needs no network."""

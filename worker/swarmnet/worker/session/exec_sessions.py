@@ -1,16 +1,16 @@
-"""Interactive exec sessions: programs started in this node's tasks, each connected to a manager by a stream.
+"""Interactive exec sessions: programs started in this node's tasks, each connected to a client by a stream.
 
-Each stream has its own connection, so a program's output cannot delay keys or heartbeats. When that
-connection is full, the program blocks.
+Each stream to a manager has its own connection, so a program's output cannot delay keys or heartbeats. When
+a stream is full, the program blocks.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
-from typing import Any, Final, Protocol
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from typing import Any, Final, Protocol, Self
 
 import grpc.aio
 
@@ -26,6 +26,8 @@ from swarmnet.host.node.channel import translate_rpc_error
 
 _DISCARD_PAUSE_S: Final = 0.05
 """The pause after each chunk of output that has no reader, which limits the CPU spent on discarding it."""
+_Stream = AbstractAsyncContextManager[Any]
+"""Opens the gRPC call to a manager, or a `_LocalCall`."""
 
 
 class Program(Protocol):
@@ -59,18 +61,31 @@ class ExecSessions:
 
     async def begin(self, question: dispatcher.ExecQuestion) -> None:
         """Start a program and return once it is connected to the client. Raise SwarmnetError on failure."""
+        await self._begin(question.spec, self._call_manager(question.session_id))
+
+    async def run_local(self, spec: ExecSpec, inputs: AsyncIterator[ExecInput]) -> AsyncGenerator[ExecOutput]:
+        """Start a program for a client of the worker's socket, and yield its output and exit status."""
+        call = _LocalCall(inputs)
+        try:
+            await self._begin(spec, call)
+            while (output := await call.next_output()) is not None:
+                yield output
+        finally:
+            call.hang_up()
+
+    async def _begin(self, spec: ExecSpec, stream: _Stream) -> None:
         started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._jobs.start(self._run_session(question, started))
+        self._jobs.start(self._run_session(spec, stream, started))
         await started
 
     async def close(self) -> None:
         """Close the input and output of all programs."""
         await self._jobs.cancel()
 
-    async def _run_session(self, question: dispatcher.ExecQuestion, started: asyncio.Future[None]) -> None:
+    async def _run_session(self, spec: ExecSpec, stream: _Stream, started: asyncio.Future[None]) -> None:
         try:
             async with AsyncExitStack() as cleanup:
-                relay = await self._serve(question, started, cleanup)
+                relay = await self._serve(spec, stream, started, cleanup)
                 await relay.wait_detached()
         except Exception as error:
             if started.done():
@@ -78,12 +93,12 @@ class ExecSessions:
             started.set_exception(error)
 
     async def _serve(
-        self, question: dispatcher.ExecQuestion, started: asyncio.Future[None], cleanup: AsyncExitStack
+        self, spec: ExecSpec, stream: _Stream, started: asyncio.Future[None], cleanup: AsyncExitStack
     ) -> _Relay:
         """Open the stream, start the program, and relay until it exits or the client disconnects."""
         kind, limit = (
             ("forwarded connections", MAX_FORWARDED_CONNECTIONS)
-            if question.spec.port
+            if spec.port
             else ("exec sessions", MAX_EXEC_SESSIONS)
         )
         if self._open[kind] >= limit:
@@ -92,18 +107,23 @@ class ExecSessions:
             ).with_details(cause=Cause.SESSION_LIMIT)
         self._open[kind] += 1
         try:
-            address = self._manager_address()
-            async with self._connect(address) as channel:
-                call = preserve_status(dispatcher_pb2_grpc.DispatcherStub(channel).ServeExec())
-                await _join(call, question.session_id, address)
-                relay = _Relay(call, await self._start(question.spec))
+            async with stream as call:
+                relay = _Relay(call, await self._start(spec))
                 cleanup.push_async_callback(relay.close)
                 if not started.done():
                     started.set_result(None)
-                await relay.run_attached(detach=question.spec.detach)
+                await relay.run_attached(detach=spec.detach)
                 return relay
         finally:
             self._open[kind] -= 1
+
+    @asynccontextmanager
+    async def _call_manager(self, session_id: str) -> AsyncIterator[Any]:
+        address = self._manager_address()
+        async with self._connect(address) as channel:
+            call = preserve_status(dispatcher_pb2_grpc.DispatcherStub(channel).ServeExec())
+            await _join(call, session_id, address)
+            yield call
 
 
 async def _join(call: Any, session_id: str, address: str) -> None:
@@ -118,8 +138,56 @@ async def _join(call: Any, session_id: str, address: str) -> None:
         raise Unavailable(f"the manager at {address} does not answer", hint="Try again.") from None
 
 
+class _LocalCall:
+    """A local client's stream, with the methods of a gRPC call that `_Relay` uses.
+
+    The relay does not run in the client's handler, because a program may outlive its client.
+    """
+
+    def __init__(self, inputs: AsyncIterator[ExecInput]) -> None:
+        self._inputs = inputs
+        self._outputs: asyncio.Queue[ExecOutput | None] = asyncio.Queue()
+        self._delivered, self._over = asyncio.Event(), asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        """End the output. A client that has its exit status has stopped reading before this."""
+        self._outputs.put_nowait(ExecOutput(error="the worker stopped or left the swarm"))
+        await self.done_writing()
+
+    async def next_output(self) -> ExecOutput | None:
+        """Return the next message for the client, who has received all earlier ones; None at the end."""
+        if self._outputs.empty():
+            self._delivered.set()
+        return await self._outputs.get()
+
+    def hang_up(self) -> None:
+        self._over.set()
+        self._delivered.set()
+
+    async def read(self) -> object:
+        with suppress(grpc.aio.BaseError):  # the client has gone
+            return await anext(self._inputs, grpc.aio.EOF)
+        return grpc.aio.EOF
+
+    async def write(self, output: ExecOutput) -> None:
+        if self._over.is_set():
+            raise asyncio.InvalidStateError
+        self._delivered.clear()
+        self._outputs.put_nowait(output)
+        await self._delivered.wait()
+
+    async def done_writing(self) -> None:
+        self._outputs.put_nowait(None)
+
+    async def code(self) -> None:
+        await self._over.wait()
+
+
 class _Relay:
-    """Relays input and output between an exec session's program and its gRPC stream to the manager."""
+    """Relays input and output between an exec session's program and its stream."""
 
     def __init__(self, call: Any, program: Program) -> None:
         self._call, self._program = call, program

@@ -50,6 +50,7 @@ _SHORT_S: Final = 1.0
 """A stream that ends sooner counts as a failure, which prevents a busy reconnect loop."""
 _LEAVE_TIMEOUT_S: Final = 3.0
 _MOVED_HINT: Final = "If all managers have moved, run `swarmnet swarm reconnect ADDRESS` on this host"
+_CLOSED_HINT: Final = "The manager may be stopped or locked: run `swarmnet info` on its host"
 
 Answering: TypeAlias = Callable[[dispatcher.Question], Coroutine[Any, Any, dispatcher.Answer]]
 _MAX_NOTICES: Final = 64
@@ -125,6 +126,8 @@ class Session:
             return ". ".join(filter(None, (refusal.message, refusal.hint)))
         if replied is not None:
             return replied.message
+        if closed := next((each for each in all_ if each.details.get("port") == Port.CLOSED.name), None):
+            return f"{closed.message}. {_CLOSED_HINT}. {_MOVED_HINT}"
         return next((f"{each.message}. {_MOVED_HINT}" for each in all_), "")
 
     @property
@@ -217,7 +220,9 @@ class Session:
     async def _try_manager(self, manager: dispatcher.ManagerAddress, port: Port) -> dispatcher.Removed | None:
         """Run one stream to a manager, if its port is open. Return None unless the node was removed."""
         if port is not Port.WORTH_TRYING:  # a TLS channel would fail in the same way, at a higher cost
-            self._log_failure(manager.address, unreachable(manager.address, port))
+            self._log_failure(
+                manager.address, unreachable(manager.address, port).with_details(port=port.name)
+            )
             return None
         try:
             return await self._run_stream(manager)

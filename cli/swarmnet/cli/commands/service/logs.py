@@ -13,6 +13,7 @@ import click
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.progress import RETRY_DELAYS_S
+from swarmnet.cli.commands.task_source import SwarmTasks, TaskSource
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import parse_time
 from swarmnet.cli.output.printing import F, echo
@@ -67,12 +68,13 @@ def logs(session: Session, /, *, name: str, follow: bool, tail: str, since: str,
       swarmnet service logs -f --tail 20 web
     """
     request = control_pb2.ServiceLogsRequest(ref=name)
-    printer = Printer(session, timestamps=timestamps, raw=raw, ids=not no_task_ids, whole=no_trunc)
-    print_logs(session, request, printer, follow=follow, tail=tail, since=since)
+    source = SwarmTasks(session)
+    printer = Printer(source, timestamps=timestamps, raw=raw, ids=not no_task_ids, whole=no_trunc)
+    print_logs(source, request, printer, follow=follow, tail=tail, since=since)
 
 
 def print_logs(
-    session: Session,
+    source: TaskSource,
     request: control_pb2.ServiceLogsRequest,
     printer: Printer,
     *,
@@ -80,25 +82,25 @@ def print_logs(
     tail: str,
     since: str,
 ) -> None:
-    """Print logs. With `follow`, resume from another manager if the connection is lost."""
+    """Print logs. With `follow`, resume if the connection is lost."""
     request.follow = follow
     if tail != "all":
         request.tail = parse_count(tail, "--tail")
     if since:
         request.since.CopyFrom(parse_time(since, time.time()))
     delays = iter(RETRY_DELAYS_S if follow else ())
-    while (failure := _show(session, request, printer)) is not None:
+    while (failure := _show(source, request, printer)) is not None:
         if (delay_s := next(delays, None)) is None:
             raise failure
         time.sleep(delay_s)
-        session.manager.leave()
+        source.reconnect()
     printer.flush_partial()
 
 
-def _show(session: Session, request: control_pb2.ServiceLogsRequest, printer: Printer) -> Exception | None:
+def _show(source: TaskSource, request: control_pb2.ServiceLogsRequest, printer: Printer) -> Exception | None:
     """Print task logs, advancing `request.since` for a retry. Return the error if the connection is lost."""
     try:
-        for piece in session.manager.ServiceLogs(request):
+        for piece in source.logs(request):
             for warning in piece.warnings:
                 echo(f"Warning: {warning}", err=True)
             for line in piece.lines:
@@ -114,8 +116,8 @@ def _show(session: Session, request: control_pb2.ServiceLogsRequest, printer: Pr
 class Printer:
     """Prints log lines with task and node names, which it fetches whenever it sees an unknown task."""
 
-    def __init__(self, session: Session, *, timestamps: bool, raw: bool, ids: bool, whole: bool) -> None:
-        self._session = session
+    def __init__(self, source: TaskSource, *, timestamps: bool, raw: bool, ids: bool, whole: bool) -> None:
+        self._source = source
         self._timestamps, self._raw, self._ids, self._whole = timestamps, raw, ids, whole
         self._labels: Mapping[str, str] = {}
         self._partial: dict[tuple[str, bool], bytearray] = {}
@@ -152,9 +154,7 @@ class Printer:
 
     def _read_labels(self) -> Mapping[str, str]:
         """Return docker's prefix for each task by ID, such as `web.1.1x9b2k4n0a7c@w1`."""
-        nodes = self._session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes
-        tasks = self._session.manager.ListTasks(control_pb2.ListTasksRequest()).tasks
-        hostnames = {view.node.meta.id: view.node.hostname for view in nodes}
+        hostnames, tasks = self._source.hostnames(), self._source.tasks().tasks
         return {task.meta.id: self._named(task, hostnames) for task in tasks}
 
     def _named(self, task: types.Task, hostnames: Mapping[str, str]) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from itertools import islice
@@ -15,14 +14,12 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound
+from swarmnet.core.orchestrator.log_cursors import FOLLOW_PAUSE_S, LogCursors, sort_by_time
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task
-from swarmnet.core.orchestrator.tasks import is_ended
 from swarmnet.manager.control.context import Ask, HandlerGroup
 from swarmnet.manager.specs import lookup
 
-_PAUSE_S: Final = 0.25
-"""The pause after a round with no new lines, when following."""
 _MAX_CONCURRENT_QUERIES: Final = 16
 """The number of nodes that are queried concurrently."""
 _TIMEOUT_S: Final = 1.0
@@ -48,7 +45,7 @@ class LogHandlers(HandlerGroup):
     async def _pieces(
         self, request: control.ServiceLogsRequest, refs: Sequence[str], poller: _Poller
     ) -> AsyncGenerator[control.ServiceLogsPiece, None]:
-        cursors = _LogCursors(request)
+        cursors = LogCursors(request)
         while True:
             queries = cursors.questions(self._tasks_of(refs))
             piece, size = control.ServiceLogsPiece(), 0
@@ -57,14 +54,14 @@ class LogHandlers(HandlerGroup):
                     cursors.record_answer(node_id, self._hostname(node_id) or node_id, answer, piece)
                     size += answer.ByteSize()
                     if size > _PIECE_BYTES:
-                        yield _sort_by_time(piece)
+                        yield sort_by_time(piece)
                         piece, size = control.ServiceLogsPiece(), 0
             if piece.lines or piece.warnings:
-                yield _sort_by_time(piece)
+                yield sort_by_time(piece)
             if not cursors.more:
                 if not request.follow:
                     return
-                await asyncio.sleep(_PAUSE_S)
+                await asyncio.sleep(FOLLOW_PAUSE_S)
 
     def _resolve_ref(self, ref: str) -> str:
         """Resolve the argument of `service logs` to a service ID, a task ID or a task name such as web.1.
@@ -94,11 +91,6 @@ class LogHandlers(HandlerGroup):
         if (task := find_task(state, ref)) is not None:
             return [task]
         return state.get_index(Placement).tasks_of(ref).values() or lookup.named_tasks(state, ref)
-
-
-def _sort_by_time(piece: control.ServiceLogsPiece) -> control.ServiceLogsPiece:
-    piece.lines.sort(key=lambda line: line.at.ToNanoseconds())
-    return piece
 
 
 class _Poller:
@@ -135,54 +127,3 @@ class _Poller:
     def cancel(self) -> None:
         for poller in self._pending:
             poller.cancel()
-
-
-class _LogCursors:
-    """The read position in each task's log."""
-
-    def __init__(self, request: control.ServiceLogsRequest) -> None:
-        self._since = request.since
-        self._tail = request.tail if request.HasField("tail") else -1
-        self._next: dict[str, dispatcher.LogPosition] = {}
-        self._exhausted: set[str] = set()
-        self._ended: set[str] = set()
-        self._unresponsive: set[str] = set()
-        self._unreadable: set[str] = set()
-        self.more = False
-        """True if a node reported more lines that can be read immediately."""
-
-    def questions(self, tasks: Sequence[types.Task]) -> Mapping[str, dispatcher.Question]:
-        """Start a round: return the log query for each node, keyed by node ID."""
-        self.more = False
-        self._ended = {task.meta.id for task in tasks if is_ended(task)}
-        queries: dict[str, dispatcher.Question] = defaultdict(dispatcher.Question)
-        for task in tasks:
-            id_ = task.meta.id
-            if task.node_id and task.state >= types.TASK_STATE_ASSIGNED and id_ not in self._exhausted:
-                first = dispatcher.LogPosition(task_id=id_, tail=self._tail)
-                logs = queries[task.node_id].logs
-                logs.tasks.append(self._next.get(id_, first))
-                logs.since.CopyFrom(self._since)
-        return queries
-
-    def record_answer(
-        self, node_id: str, hostname: str, answer: dispatcher.Answer, piece: control.ServiceLogsPiece
-    ) -> None:
-        if answer.error:
-            if node_id not in self._unresponsive:
-                piece.warnings.append(f"no logs from node {hostname}: {answer.error}")
-            self._unresponsive.add(node_id)
-            return
-        self._unresponsive.discard(node_id)
-        for task_id in sorted(answer.logs.errors.keys() - self._unreadable):
-            piece.warnings.append(f"no logs of task {task_id} on {hostname}: {answer.logs.errors[task_id]}")
-            self._unreadable.add(task_id)
-        piece.lines.extend(answer.logs.lines)
-        self.more |= answer.logs.more
-        for position in answer.logs.next:
-            before = self._next.get(position.task_id)
-            unchanged = before is not None and before.position == position.position
-            is_read = unchanged and not answer.logs.more and position.task_id not in answer.logs.errors
-            if position.task_id in self._ended and is_read:
-                self._exhausted.add(position.task_id)
-            self._next[position.task_id] = position
