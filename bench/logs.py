@@ -72,7 +72,7 @@ async def _read(socket: Path, answers: int, timer: CallbackTimer) -> tuple[float
     client = EngineContainers(
         Engine(f"unix://{socket}"), socket.parent, SecretFiles(socket.parent / "f"), lambda: None
     )
-    await client.adopt()
+    await client.adopt(lambda *_: None)
     before, read_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, 0
     timer.longest_s = 0.0
     position = dispatcher.LogPosition(task_id="t", tail=-1)

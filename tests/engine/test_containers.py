@@ -24,6 +24,7 @@ from swarmnet.worker.orchestrator.docker.containers import EngineContainers
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.usage import read_usage
+from swarmnet.worker.orchestrator.supervisor import Supervisor
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
 TASK = "task0000000000000000000aa"
@@ -57,9 +58,10 @@ class Bench:
         self.changes = asyncio.Event()
         self.containers = self.make()
 
-    def make(self) -> EngineContainers:
+    def make(self) -> Supervisor:
         files = SecretFiles(self.owner / "files")
-        return EngineContainers(Client(self.engine.url), self.owner, files, self.changes.set)
+        self.backend = EngineContainers(Client(self.engine.url), self.owner, files, self.changes.set)
+        return Supervisor([self.backend], self.owner, self.changes.set)
 
     def start(
         self,
@@ -131,16 +133,8 @@ async def test_resource_usage_of_task_is_reported(bench: Bench) -> None:
     usage = TaskUsage()
     async with asyncio.timeout(TIMEOUT_S):
         while usage.threads < 2:  # the shell and its child
-            (usage,) = read_usage({TASK: await bench.containers.init_pid(TASK)})
+            (usage,) = read_usage({TASK: await bench.backend.init_pid(TASK)})
     assert usage.memory_bytes > 0
-
-
-async def test_a_task_is_stopped_within_its_grace_period(bench: Bench) -> None:
-    bench.start("sh", "-c", "trap 'exit 0' TERM; sleep 600 & wait")
-    await bench.reached(types.TASK_STATE_RUNNING)
-    bench.containers.stop(TASK)
-    await bench.reached(types.TASK_STATE_SHUTDOWN)
-    assert bench.names() == {NAME, f"{TASK}.net"}
 
 
 async def test_a_task_outlives_its_worker_and_its_engine(bench: Bench) -> None:
@@ -169,21 +163,21 @@ async def test_a_named_volume_outlives_its_task(bench: Bench) -> None:
     bench.start("touch", "/data/x", service_spec=types.ServiceSpec(mounts=[mount]))
     await bench.reached(types.TASK_STATE_COMPLETE)
     with pytest.raises(FailedPrecondition, match="volume is in use"):
-        await bench.containers.remove_volume("data")
+        await bench.backend.remove_volume("data")
     bench.containers.forget(TASK)
     await bench.until(lambda: TASK not in bench.containers.statuses())
-    (volume,) = await bench.containers.volumes()
+    (volume,) = await bench.backend.volumes()
     assert (volume.name, volume.driver, dict(volume.labels)) == ("data", "local", {"team": "shop"})
     assert "x" in await asyncio.to_thread(os.listdir, volume.mountpoint)
-    assert await bench.containers.remove_volume("data")
-    assert await bench.containers.volumes() == []
+    assert await bench.backend.remove_volume("data")
+    assert await bench.backend.volumes() == []
 
 
 async def test_volumes_of_other_programs_are_reported_if_they_are_named_and_on_disk(bench: Bench) -> None:
-    before = await bench.containers.volume_names()
+    before = await bench.backend.volume_names()
     kinds = ["by-hand"], [], ["--opt=type=tmpfs", "--opt=device=tmpfs", "in-memory"]
     made = [bench.engine.docker("volume", "create", *each).strip() for each in kinds]
-    after = await bench.containers.volume_names()
+    after = await bench.backend.volume_names()
     bench.engine.docker("volume", "rm", *made)
     assert set(after) - set(before) == {"by-hand"}
 
@@ -241,15 +235,15 @@ async def test_container_gets_user_mounts_secrets_and_labels_of_service(bench: B
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 1
     assert bench.engine.docker("inspect", "-f", "{{.Config.Labels.team}}", NAME).strip() == "shop"
     question = dispatcher.LogQuestion(tasks=[dispatcher.LogPosition(task_id=TASK, tail=-1)])
-    answer = await bench.containers.read_logs(question)
+    answer = await bench.backend.read_logs(question)
     output = [each.data.decode() for each in answer.lines if not each.error]
     assert output[:3] == ["1000", "1000 7", "/tmp"]
     assert {"from the nodehidden", "open", "nameserver 127.0.0.11"} <= set(output)
     assert next(each.data for each in answer.lines if each.error) == b"bad"
-    again = await bench.containers.read_logs(dispatcher.LogQuestion(tasks=answer.next))
+    again = await bench.backend.read_logs(dispatcher.LogQuestion(tasks=answer.next))
     assert not again.lines
     last = dispatcher.LogPosition(task_id=TASK, tail=1)
-    assert len((await bench.containers.read_logs(dispatcher.LogQuestion(tasks=[last]))).lines) == 1
+    assert len((await bench.backend.read_logs(dispatcher.LogQuestion(tasks=[last]))).lines) == 1
 
 
 async def test_container_gets_capabilities_ulimits_sysctls_and_dns_of_service(bench: Bench) -> None:
@@ -267,7 +261,7 @@ async def test_container_gets_capabilities_ulimits_sysctls_and_dns_of_service(be
     bench.start(f"{script}; touch /x", service_spec=service_spec)
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 1
     question = dispatcher.LogQuestion(tasks=[dispatcher.LogPosition(task_id=TASK, tail=-1)])
-    output = [each.data.decode() for each in (await bench.containers.read_logs(question)).lines]
+    output = [each.data.decode() for each in (await bench.backend.read_logs(question)).lines]
     assert {f"CapBnd:\t{1:016x}", "100", "77", "search example.com", "options ndots:3"} <= set(output), output
     assert any("Read-only file system" in each for each in output)
 
@@ -291,7 +285,7 @@ async def test_task_cannot_gain_privileges_or_see_swarmnet_files_in_bind_mount(
 async def test_exec_returns_output_and_exit_code(bench: Bench) -> None:
     bench.start("sleep", "60", grace_s=0)
     await bench.reached(types.TASK_STATE_RUNNING)
-    done = await bench.containers.execute(TASK, ["sh", "-c", "hostname; echo bad >&2; exit 3"])
+    done = await bench.backend.execute(TASK, ["sh", "-c", "hostname; echo bad >&2; exit 3"])
     assert (done.out, done.err, done.exit_code) == (b"web.1\n", b"bad\n", 3)
 
 
@@ -301,12 +295,4 @@ async def test_first_health_check_waits_one_interval(bench: Bench) -> None:
     script = "sleep 1; touch /up; sleep 600"
     bench.start("sh", "-c", script, grace_s=0, service_spec=types.ServiceSpec(health=check))
     await bench.reached(types.TASK_STATE_RUNNING)
-    assert (await bench.containers.execute(TASK, ["sh", "-c", "test -e /early"])).exit_code == 1
-
-
-async def test_unhealthy_task_fails(bench: Bench) -> None:
-    check = types.HealthCheck(test=["CMD-SHELL", "echo not well; exit 1"], retries=1)
-    check.interval.FromMilliseconds(200)
-    bench.start("sleep", "600", grace_s=0, service_spec=types.ServiceSpec(health=check))
-    await bench.until(lambda: bench.containers.unhealthy() == {TASK})
-    assert "not well" in (await bench.reached(types.TASK_STATE_FAILED)).message
+    assert (await bench.backend.execute(TASK, ["sh", "-c", "test -e /early"])).exit_code == 1

@@ -42,4 +42,4 @@ async def test_task_and_exec_start_with_the_command_lines_of_0_2_0(
         monkeypatch.setattr(caller, "program", old_program)
     bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
-    assert (await bench.executor.execute(TASK, ["hostname"])).out == b"web.1\n"
+    assert (await bench.backend.execute(TASK, ["hostname"])).out == b"web.1\n"

@@ -2,6 +2,7 @@
 
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import create_autospec
 
 import pytest
 from tests.unit.fake_engine import FakeEngine
@@ -11,7 +12,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.docker import containers, exits, holder
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
+from swarmnet.worker.orchestrator.executors import Executors
+from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.predecessors import Claim
+from swarmnet.worker.orchestrator.process.executor import Executor
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 LISTED = {"Id": "c", "Names": ["/db.1.t"], "Labels": {containers.TASK_LABEL: "t"}, "State": "running"}
@@ -35,7 +39,11 @@ class Host:
     @asynccontextmanager
     async def worker(self):
         files = SecretFiles(self.folder / "files")
-        worker = containers.EngineContainers(Engine(self.engine.url), self.folder, files, lambda: None)
+        backend = containers.EngineContainers(Engine(self.engine.url), self.folder, files, lambda: None)
+        store = ImageStore(self.folder / "store", self.folder / "images")
+        worker = Executors(
+            create_autospec(Executor, instance=True), store, self.folder, lambda: None, backend
+        )
         try:
             await worker.adopt()
             yield worker
@@ -86,7 +94,11 @@ async def test_container_of_an_earlier_release_is_known_without_the_engine_once_
 async def test_rebooted_worker_reports_its_task_and_stays_fit_without_the_engine(host):
     await host.run_and_reboot(types.ServiceSpec())
     async with host.worker() as worker:
-        assert (worker.statuses()["t"].host_restarted, worker.available, worker.claims()) == (True, True, {})
+        assert (worker.statuses()["t"].host_restarted, "docker" in worker.names, worker.claims()) == (
+            True,
+            True,
+            {},
+        )
 
 
 async def test_job_that_finished_unobserved_keeps_its_result(host):
@@ -114,4 +126,4 @@ async def test_engine_that_never_starts_gives_up_its_tasks(host, monkeypatch):
     async with host.worker() as worker:
         worker.start(spec("new", ONCE))
         await until(lambda: worker.statuses()["new"].state == types.TASK_STATE_REJECTED)
-        assert (worker.statuses()["t"].host_restarted, worker.available) == (True, False)
+        assert (worker.statuses()["t"].host_restarted, "docker" in worker.names) == (True, False)

@@ -20,6 +20,7 @@ from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.containers import TASK_LABEL, EngineContainers
 from swarmnet.worker.orchestrator.docker.creation import ContainerFactory
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
+from swarmnet.worker.orchestrator.supervisor import Supervisor
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 
@@ -44,7 +45,8 @@ async def test_api_version_is_renegotiated_after_engine_upgrade(
 async def test_container_exit_during_engine_upgrade_is_detected(engine: FakeEngine, tmp_path: Path) -> None:
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     changed = asyncio.Event()
-    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
+    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
+    client = Supervisor([backend], tmp_path, changed.set)
 
     async def until(state: types.TaskState.ValueType) -> None:
         await until_notified(changed, lambda: client.statuses()["t"].state == state)
@@ -53,7 +55,7 @@ async def test_container_exit_during_engine_upgrade_is_detected(engine: FakeEngi
         await client.adopt()
         await until(types.TASK_STATE_RUNNING)
     engine.versions = 44, 52
-    engine.container = {"State": {"Running": False, "Pid": 0, "ExitCode": 137}, "Config": {}}
+    engine.container["State"] = {"Running": False, "Pid": 0, "ExitCode": 137}
     async with engine.serving():
         await until(types.TASK_STATE_FAILED)
     await client.close()
@@ -73,7 +75,8 @@ async def test_adopted_container_keeps_serving_before_its_state_is_read(
 ) -> None:
     labels = {TASK_LABEL: "t"}
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": labels, "State": "running", "Status": listed}]
-    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
+    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
+    client = Supervisor([backend], tmp_path, lambda: None)
     async with engine.serving():
         engine.unreadable = True
         await client.adopt()
@@ -88,7 +91,8 @@ async def test_task_fails_if_engine_cannot_read_its_state(
     monkeypatch.setattr(containers, "_ENGINE_POLL_S", 0.001)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     changed = asyncio.Event()
-    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
+    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
+    client = Supervisor([backend], tmp_path, changed.set)
     async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         engine.unreadable = True
         await client.adopt()
@@ -104,7 +108,8 @@ async def test_task_fails_if_engine_cannot_read_its_state(
 @pytest.mark.slow
 async def test_task_started_during_engine_downtime_waits(engine: FakeEngine, tmp_path: Path) -> None:
     changed = asyncio.Event()
-    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
+    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
+    client = Supervisor([backend], tmp_path, changed.set)
 
     async def until(state: types.TaskState.ValueType, message: str) -> None:
         while (client.statuses()["t"].state, client.statuses()["t"].message) != (state, message):
@@ -128,7 +133,8 @@ async def test_task_status_reports_waiting_for_engine(
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     health = engine.container["State"]["Health"] = {"Status": "starting"}
     changed = asyncio.Event()
-    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
+    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
+    client = Supervisor([backend], tmp_path, changed.set)
 
     async def until(task_id: str, message: str) -> None:
         await until_notified(changed, lambda: client.statuses()[task_id].message == message)
@@ -154,12 +160,13 @@ async def test_exec_times_out_if_engine_hangs(
 ) -> None:
     monkeypatch.setattr(containers, "EXECUTION_TIMEOUT_S", 0.1)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
-    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
+    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
+    client = Supervisor([backend], tmp_path, lambda: None)
     async with engine.serving():
         await client.adopt()
         async with asyncio.timeout(TIMEOUT_S):
             with pytest.raises(DeadlineExceeded, match="did not start the command"):
-                await client.begin_exec("t", ExecSpec(command=["sh"]))
+                await backend.begin_exec("t", ExecSpec(command=["sh"]))
     await client.close()
 
 
@@ -168,13 +175,14 @@ async def test_hanging_engine_does_not_block_usage_and_volume_queries(
     engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
-    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
+    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
+    client = Supervisor([backend], tmp_path, lambda: None)
     async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         await client.adopt()
         monkeypatch.setattr(containers, "_TIMEOUT_S", 0.1)
         monkeypatch.setattr("swarmnet.worker.orchestrator.docker.volumes._TIMEOUT_S", 0.1)
         engine.hangs = True
-        assert (await client.init_pid("t"), await client.volumes()) == (0, [])
+        assert (await backend.init_pid("t"), await backend.volumes()) == (0, [])
     await client.close()
 
 

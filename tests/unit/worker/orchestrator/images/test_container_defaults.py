@@ -139,7 +139,7 @@ async def test_starting_task_shows_its_checks_output_and_can_be_entered(bench: B
     await bench.until(lambda: bench.status().message == "not healthy yet: no database")
     assert bench.status().reason == types.TASK_REASON_STARTING
     assert bench.status().state == types.TASK_STATE_PREPARING
-    await bench.executor.execute(TASK, ["touch", "/tmp/ready"])
+    await bench.backend.execute(TASK, ["touch", "/tmp/ready"])
     assert (await bench.reached(types.TASK_STATE_RUNNING)).message == ""
 
 

@@ -94,7 +94,7 @@ async def test_store_changes_are_noticed_while_running(bench: Bench, monkeypatch
     monkeypatch.setattr(executors, "_SCAN_S", 0.01)
     monkeypatch.setattr(executors, "_SWEEP_S", 0.01)
     store, unpacked = bench.state_dir / "store", bench.state_dir / "images"
-    both = Executors(bench.executor, ImageStore(store, unpacked), bench.changes.set)
+    both = Executors(bench.backend, ImageStore(store, unpacked), bench.state_dir, bench.changes.set)
     await both.adopt()
     assert both.images == (HOST,)
     layout = Layout(store / ".web")
@@ -110,10 +110,9 @@ async def test_store_changes_are_noticed_while_running(bench: Bench, monkeypatch
 
 async def test_restarted_worker_lists_its_images_before_the_store_answers(bench, monkeypatch):
     store = ImageStore(bench.state_dir / "store", bench.state_dir / "images")
-    names = bench.state_dir / "names"
     for scan in (Mock(return_value=(HOST, "web")), Mock(side_effect=OSError("not mounted yet"))):
         monkeypatch.setattr(store, "names", scan)
-        both = Executors(bench.make(), store, bench.changes.set, names_file=names)
+        both = Executors(bench.backend, store, bench.state_dir, bench.changes.set)
         await both.adopt()
         await both.close()
         assert both.images == (HOST, "web")

@@ -56,7 +56,7 @@ async def test_exec_refuses_a_reused_init_pid(bench: Bench, monkeypatch: pytest.
     bench.start("sleep", "infinity", grace_s=0)
     await bench.reached(types.TASK_STATE_RUNNING)
     monkeypatch.setattr(exec_process, "init_pid_of", lambda _: os.getpid())
-    done = await bench.executor.execute(TASK, ["echo", "on the host"])
+    done = await bench.backend.execute(TASK, ["echo", "on the host"])
     assert (done.out, done.err, done.exit_code) == (b"", b"the task has ended\n", 1)
 
 
@@ -66,7 +66,7 @@ async def exec_session(bench: Bench, *command: str, **options: Any) -> AsyncIter
     if TASK not in bench.executor.statuses():
         bench.start("sleep", "infinity", grace_s=0)
         await bench.reached(types.TASK_STATE_RUNNING)
-    session = Session(await bench.executor.begin_exec(TASK, ExecSpec(ref=TASK, command=command, **options)))
+    session = Session(await bench.backend.begin_exec(TASK, ExecSpec(ref=TASK, command=command, **options)))
     try:
         yield session
     finally:
@@ -162,7 +162,7 @@ async def test_user_workdir_and_env_are_applied(bench: Bench) -> None:
         assert await session.status() == 127
         assert session.written["out"] == b"nope: No such file or directory\r\n"
     with pytest.raises(InvalidArgument, match="cannot run as nobody-else"):
-        await bench.executor.begin_exec(TASK, ExecSpec(command=["id"], user="nobody-else"))
+        await bench.backend.begin_exec(TASK, ExecSpec(command=["id"], user="nobody-else"))
 
 
 async def test_detached_command_reports_start_errors(bench: Bench) -> None:
@@ -173,9 +173,7 @@ async def test_detached_command_reports_start_errors(bench: Bench) -> None:
         ({"workdir": "/no"}, "/no: no such dir"),
     ):
         with pytest.raises(FailedPrecondition, match=why):
-            await bench.executor.begin_exec(
-                TASK, ExecSpec(**{"command": ["true"], "detach": True, **options})
-            )
+            await bench.backend.begin_exec(TASK, ExecSpec(**{"command": ["true"], "detach": True, **options}))
 
 
 async def test_disconnect_hangs_up_terminal_but_not_pipes(bench: Bench) -> None:
@@ -196,4 +194,4 @@ async def test_exec_fails_in_ended_task(bench: Bench) -> None:
     bench.start("true")
     await bench.reached(types.TASK_STATE_COMPLETE)
     with pytest.raises(FailedPrecondition, match="is not running"):
-        await bench.executor.begin_exec(TASK, ExecSpec(command=["true"]))
+        await bench.backend.begin_exec(TASK, ExecSpec(command=["true"]))

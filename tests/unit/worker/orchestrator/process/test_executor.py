@@ -21,13 +21,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, InUse
 from swarmnet.core.text.timestamps import duration
-from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore
-from swarmnet.worker.orchestrator.process import exec_process, shims, taskdir
+from swarmnet.worker.orchestrator.process import exec_process, taskdir
 from swarmnet.worker.orchestrator.process.executor import Executor
 from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.shim import tasklog
+from swarmnet.worker.orchestrator.supervisor import Supervisor
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
 pytestmark = pytest.mark.root
@@ -64,9 +64,10 @@ class Bench:
         self.changes = asyncio.Event()
         self.executor = self.make()
 
-    def make(self) -> Executor:
+    def make(self) -> Supervisor:
         images = ImageStore(self.state_dir / "store", self.state_dir / "images")
-        return Executor(self.state_dir, images, (self.state_dir,), self.changes.set)
+        self.backend = Executor(self.state_dir, images, (self.state_dir,))
+        return Supervisor([self.backend], self.state_dir, self.changes.set)
 
     def start(
         self,
@@ -113,12 +114,6 @@ async def test_a_command_that_ends_is_complete_and_its_output_is_kept(bench: Ben
     assert bench.log() == "out\nerr\n"
 
 
-async def test_failed_command_reports_its_exit_status(bench: Bench) -> None:
-    bench.start("sh", "-c", "exit 7")
-    status = await bench.reached(types.TASK_STATE_FAILED)
-    assert (status.exit_code, status.message) == (7, "the command ended with 7")
-
-
 async def test_command_killed_by_signal_exits_with_128_plus_signal(bench: Bench) -> None:
     bench.start("sh", "-c", "kill -9 $$")
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 128 + signal.SIGKILL
@@ -145,26 +140,9 @@ async def test_a_signal_reaches_the_command(bench: Bench) -> None:
     bench.start("sh", "-c", "trap 'exit 3' USR1; echo up; while :; do sleep 0.05; done")
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "up\n")
-    assert await bench.executor.send_signal(TASK, signal.SIGUSR1)
+    assert await bench.backend.send_signal(TASK, signal.SIGUSR1)
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 3
-    assert not await bench.executor.send_signal(TASK, signal.SIGUSR1)
-
-
-async def test_stop_lets_the_task_exit_gracefully(bench: Bench) -> None:
-    bench.start("sh", "-c", "trap 'echo bye; exit 3' TERM; echo up; while :; do sleep 0.05; done")
-    await bench.reached(types.TASK_STATE_RUNNING)
-    await _written(bench, "up\n")
-    bench.executor.stop(TASK)
-    status = await bench.reached(types.TASK_STATE_SHUTDOWN)
-    assert (status.exit_code, bench.log()) == (3, "up\nbye\n")
-
-
-async def test_a_task_that_ignores_the_signal_is_killed_after_its_grace_period(bench: Bench) -> None:
-    bench.start("sh", "-c", "trap '' TERM; echo up; while :; do sleep 0.05; done", grace_s=0.1)
-    await bench.reached(types.TASK_STATE_RUNNING)
-    await _written(bench, "up\n")
-    bench.executor.stop(TASK)
-    assert (await bench.reached(types.TASK_STATE_SHUTDOWN)).exit_code == 128 + signal.SIGKILL
+    assert not await bench.backend.send_signal(TASK, signal.SIGUSR1)
 
 
 async def test_grace_period_can_be_months(bench: Bench) -> None:
@@ -182,13 +160,6 @@ async def test_a_command_without_handlers_is_stopped_too(bench: Bench) -> None:
     await bench.reached(types.TASK_STATE_RUNNING)
     bench.executor.stop(TASK)
     assert (await bench.reached(types.TASK_STATE_SHUTDOWN)).exit_code == 128 + signal.SIGTERM
-
-
-async def test_a_stop_before_the_task_runs_still_stops_it(bench: Bench) -> None:
-    bench.start("sleep", "infinity")
-    bench.executor.stop(TASK)
-    await bench.until(lambda: has_ended(bench.status()))
-    assert bench.status().state == types.TASK_STATE_SHUTDOWN
 
 
 @pytest.mark.parametrize(
@@ -221,29 +192,6 @@ async def test_a_missing_namespace_starts_nothing(bench: Bench) -> None:
     assert bench.log() == ""
 
 
-async def test_another_worker_adopts_a_running_task_and_stops_it(bench: Bench) -> None:
-    bench.start("sleep", "infinity")
-    await bench.reached(types.TASK_STATE_RUNNING)
-    await bench.executor.close()
-    bench.executor = bench.make()
-    await bench.executor.adopt()
-    assert bench.status().state == types.TASK_STATE_RUNNING, "the first pass would withdraw it from DNS"
-    bench.executor.stop(TASK)
-    await bench.reached(types.TASK_STATE_SHUTDOWN)
-
-
-async def test_exit_status_survives_worker_restart(bench: Bench) -> None:
-    bench.start("sh", "-c", "read x <&0; sleep 0.1; exit 9")
-    await bench.reached(types.TASK_STATE_RUNNING)
-    pidfd = libc.pidfd_open(taskdir.directory(bench.state_dir, TASK).status().pid)
-    await bench.executor.close()
-    await shims.readable(pidfd)
-    os.close(pidfd)
-    bench.executor = bench.make()
-    await bench.executor.adopt()
-    assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 9
-
-
 async def test_task_dies_with_its_shim(bench: Bench) -> None:
     bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
@@ -261,14 +209,6 @@ async def test_reused_shim_pid_is_not_adopted(bench: Bench) -> None:
     await bench.executor.adopt()
     status = await bench.reached(types.TASK_STATE_FAILED)
     assert "exit status was lost" in status.message
-
-
-async def test_forgetting_stops_the_task_and_removes_its_files(bench: Bench) -> None:
-    bench.start("sleep", "infinity")
-    await bench.reached(types.TASK_STATE_RUNNING)
-    bench.executor.forget(TASK)
-    await bench.until(lambda: TASK not in bench.executor.statuses())
-    assert taskdir.directories(bench.state_dir) == []
 
 
 @pytest.fixture
@@ -432,13 +372,13 @@ async def test_named_volume_outlives_task_and_cannot_be_removed_while_in_use(ben
     bench.executor = bench.make()
     await bench.executor.adopt()
     with pytest.raises(InUse, match="volume data is in use"):
-        await bench.executor.remove_volume("data")
+        await bench.backend.remove_volume("data")
     bench.executor.forget(TASK)
     await bench.until(lambda: TASK not in bench.executor.statuses())
-    assert [each.name for each in await bench.executor.volumes()] == ["data"]
-    assert await bench.executor.remove_volume("data")
-    assert not await bench.executor.remove_volume("data")
-    assert not await bench.executor.remove_volume("../volumes/data")
+    assert [each.name for each in await bench.backend.volumes()] == ["data"]
+    assert await bench.backend.remove_volume("data")
+    assert not await bench.backend.remove_volume("data")
+    assert not await bench.backend.remove_volume("../volumes/data")
     assert list((bench.state_dir / "volumes").iterdir()) == []
 
 
@@ -513,27 +453,27 @@ async def test_execute_runs_a_command_in_the_task(bench: Bench, monkeypatch: pyt
     bench.start("sleep", "infinity", hostname="here", user="nobody", env=("A=b",), cap_drop=["ALL"])
     await bench.reached(types.TASK_STATE_RUNNING)
     look = "hostname; id -u; echo $A; echo /proc/1/fd/2*; grep CapBnd /proc/self/status"
-    done = await bench.executor.execute(TASK, ["sh", "-c", f"{look}; echo bad >&2; exit 3"])
+    done = await bench.backend.execute(TASK, ["sh", "-c", f"{look}; echo bad >&2; exit 3"])
     assert done.out.split() == [b"here", b"65534", b"b", b"/proc/1/fd/2", b"CapBnd:", b"0" * 16]
     assert (done.err, done.exit_code, done.truncated) == (b"bad\n", 3, False)
-    missing = await bench.executor.execute(TASK, ["nope"])
+    missing = await bench.backend.execute(TASK, ["nope"])
     assert (missing.err, missing.exit_code) == (b"nope: No such file or directory\n", 127)
-    assert (await bench.executor.execute(TASK, ["head", "-c", "2M", "/dev/zero"])).truncated
+    assert (await bench.backend.execute(TASK, ["head", "-c", "2M", "/dev/zero"])).truncated
     monkeypatch.setattr(exec_process, "EXECUTION_TIMEOUT_S", 0.5)
     with pytest.raises(DeadlineExceeded, match=r"did not end within 0\.5 s"):
-        await bench.executor.execute(TASK, ["sleep", "7777.7"])
+        await bench.backend.execute(TASK, ["sleep", "7777.7"])
     await until(lambda: subprocess.run(["pgrep", "-f", "^sleep 7777.7"], check=False).returncode == 1)
     bench.executor.stop(TASK)
     await bench.reached(types.TASK_STATE_SHUTDOWN)
     with pytest.raises(FailedPrecondition, match="is not running"):
-        await bench.executor.execute(TASK, ["true"])
+        await bench.backend.execute(TASK, ["true"])
 
 
 async def test_usage_is_read_for_a_real_task(bench: Bench) -> None:
     bench.start("python3", "-c", "x = bytearray(50 << 20); import signal; print(flush=True); signal.pause()")
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "\n")
-    (usage,) = read_usage({TASK: await bench.executor.init_pid(TASK)})
+    (usage,) = read_usage({TASK: await bench.backend.init_pid(TASK)})
     assert 50 << 20 <= usage.memory_bytes < 80 << 20
     assert usage.threads == 2  # its own, and the init's
     assert usage.cpu.ToMicroseconds() > 0

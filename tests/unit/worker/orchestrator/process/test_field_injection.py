@@ -57,7 +57,7 @@ async def test_exec_command_with_nul_is_rejected(bench: Bench) -> None:
     bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
     with pytest.raises(FailedPrecondition, match="the task's command cannot be"):
-        await bench.executor.execute(TASK, ["echo", "a\0b"])
+        await bench.backend.execute(TASK, ["echo", "a\0b"])
 
 
 _FIELDS: list[tuple[str, Callable[[types.ServiceSpec, str], object]]] = [
@@ -136,7 +136,7 @@ async def test_task_started_by_0_1_0_is_adopted(bench: Bench, monkeypatch: pytes
     bench.executor = bench.make()
     await bench.executor.adopt()
     await bench.reached(types.TASK_STATE_RUNNING)
-    result = await bench.executor.execute(TASK, ["sh", "-c", "echo $A"])
+    result = await bench.backend.execute(TASK, ["sh", "-c", "echo $A"])
     assert result.out == b"b=c\n"
     assert not bench.executor.is_alive("another")
     bench.executor.stop(TASK)

@@ -64,7 +64,7 @@ async def test_manager_state_and_sockets_are_hidden(
 
 async def test_directories_of_a_later_daemon_are_hidden(bench: Bench) -> None:
     async def seen(folder: str) -> bytes:
-        return (await bench.executor.execute(TASK, ["ls", folder])).out
+        return (await bench.backend.execute(TASK, ["ls", folder])).out
 
     bench.start("sleep", "infinity", user="root")
     await bench.reached(types.TASK_STATE_RUNNING)
@@ -109,14 +109,14 @@ async def test_bind_source_swapped_for_a_link_during_start_is_refused(
     bench: Bench, usual: Path, replaced: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another task may have write access to the source's directory."""
-    begin = bench.executor._starter.start
+    begin = bench.backend._starter.start
 
     def start_later(directory: TaskDirectory, launch: Launch, *rest) -> tuple[int, int]:
         replaced.unlink()
         replaced.symlink_to(usual / "manager/kek")
         return begin(directory, launch, *rest)
 
-    monkeypatch.setattr(bench.executor._starter, "start", start_later)
+    monkeypatch.setattr(bench.backend._starter, "start", start_later)
     mount = types.Mount(type=types.MOUNT_TYPE_BIND, source=str(replaced), target="/run/key")
     bench.start("cat", "/run/key", user="root", mounts=[mount])
     message = (await bench.reached(types.TASK_STATE_REJECTED)).message

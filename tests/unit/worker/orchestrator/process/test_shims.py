@@ -89,7 +89,7 @@ async def _tree(bench: Bench) -> list[list[object]]:
 async def test_forked_shim_matches_directly_started_shim(bench: Bench) -> None:
     forked = await _tree(bench)
     assert len(_children_running("fork_server")) == 1
-    bench.executor._starter.close()
+    bench.backend._starter.close()
     assert _children_running("fork_server") == []
     assert await _tree(bench) == forked
     assert _children_running("fork_server") == []
@@ -107,7 +107,7 @@ async def test_fork_server_keeps_no_descriptors(bench: Bench) -> None:
 async def test_task_does_not_inherit_the_workers_descriptors(bench: Bench, forked: bool) -> None:
     """A descriptor of a host directory would let the task escape its root."""
     if not forked:
-        bench.executor._starter.close()
+        bench.backend._starter.close()
     left = os.open("/", os.O_PATH)
     high = fcntl.fcntl(left, fcntl.F_DUPFD, SOCKET_FD + 1)  # all programs inherit it
     try:
@@ -132,7 +132,7 @@ async def test_descriptors_that_the_interpreter_leaves_open_do_no_harm(
 
     monkeypatch.setattr(shims, "program", leaking)
     if not forked:
-        bench.executor._starter.close()
+        bench.backend._starter.close()
     for _ in range(2):
         (command,) = _children(*_children(*_children(await _run(bench))))
         assert _descriptors(command).keys() == {"0", "1", "2"}
@@ -158,7 +158,7 @@ async def test_a_task_starts_though_the_server_was_killed_or_hangs(
 async def test_longer_command_line_restarts_the_fork_server(bench: Bench) -> None:
     await _run(bench)
     (server,) = _children_running("fork_server")
-    starter = bench.executor._starter
+    starter = bench.backend._starter
     capacity = starter._server.capacity if starter._server else 0
     assert starter._server_for(b"x" * capacity) is starter._server
     longer = starter._server_for(b"x" * (capacity + 1))

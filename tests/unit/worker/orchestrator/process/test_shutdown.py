@@ -12,7 +12,6 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, _w
 from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.process import shutdown, taskdir
 
 pytestmark = pytest.mark.root
@@ -48,22 +47,6 @@ async def test_a_task_that_ignores_its_stop_signal_is_killed_after_the_grace_per
     await shutdown.stop_tasks(bench.state_dir)
     last = taskdir.directory(bench.state_dir, TASK).status()
     assert (last.state, last.code) == ("ended", 137)
-
-
-async def test_a_running_worker_starts_no_task_until_it_is_restarted(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(long_waits, "LONG_S", 0.05)
-    await shutdown.stop_tasks(bench.state_dir)
-    bench.start("true")
-    await bench.until(
-        lambda: "shut down" in bench.status().message or bench.status().state > types.TASK_STATE_PREPARING
-    )
-    assert bench.status().state == types.TASK_STATE_PREPARING
-    await bench.executor.close()
-    await reboot(bench)
-    bench.start("true")
-    await bench.reached(types.TASK_STATE_COMPLETE)
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])

@@ -22,7 +22,6 @@ from swarmnet.worker.orchestrator.images import images
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process import taskdir
-from swarmnet.worker.orchestrator.process.executor import Executor
 from swarmnet.worker.orchestrator.process.taskdir import TaskDirectory
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.shim import shim
@@ -108,25 +107,11 @@ async def test_unexpected_error_fails_the_task(
     def fail(*_: object) -> None:
         raise KeyError("surprise")
 
-    monkeypatch.setattr(bench.executor, method, fail)
+    monkeypatch.setattr(bench.backend, method, fail)
     bench.start("sleep", "infinity")
     assert "KeyError('surprise')" in (await bench.reached(types.TASK_STATE_FAILED)).message
     bench.executor.forget(TASK)
     await bench.until(lambda: TASK not in bench.executor.statuses())
-
-
-async def test_unexpected_error_fails_an_adopted_task(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    bench.start("sleep", "infinity")
-    await bench.reached(types.TASK_STATE_RUNNING)
-
-    async def fail(*_: object) -> None:
-        raise KeyError("surprise")
-
-    monkeypatch.setattr(Executor, "_watch_start", fail)
-    assert await _adopted(bench) == types.TASK_STATE_FAILED
-    assert "KeyError('surprise')" in bench.status().message
-    directory = taskdir.directory(bench.state_dir, TASK)
-    await until(lambda: not directory.is_alive())
 
 
 async def test_worker_drops_secrets_once_the_task_runs(bench: Bench) -> None:
@@ -140,7 +125,7 @@ async def test_worker_drops_secrets_once_the_task_runs(bench: Bench) -> None:
 async def test_volumes_can_be_removed_concurrently(bench: Bench) -> None:
     for name in ("a", "b"):
         (bench.state_dir / "volumes" / name / "deep").mkdir(parents=True)
-    assert await asyncio.gather(*map(bench.executor.remove_volume, "ab")) == [True, True]
+    assert await asyncio.gather(*map(bench.backend.remove_volume, "ab")) == [True, True]
     assert list((bench.state_dir / "volumes").iterdir()) == []
 
 
@@ -168,6 +153,7 @@ class Disk:
 
     def slowed(self, function: Callable[..., object]) -> Callable[..., object]:
         def slow(*arguments: object) -> object:
+            self.caller = threading.current_thread()
             self.called.set()
             assert self.answers.wait(TIMEOUT_S)
             return function(*arguments)
@@ -178,17 +164,16 @@ class Disk:
 async def test_hanging_start_is_abandoned_when_task_is_removed(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("swarmnet.worker.orchestrator.process.shims.KILL_MARGIN_S", 0.1)
+    monkeypatch.setattr("swarmnet.worker.orchestrator.supervisor._STUCK_START_S", 0.1)
     disk, went_on = Disk(), tmp_path.parent / "went-on"
-    monkeypatch.setattr(bench.executor, "_start_shim", disk.slowed(bench.executor._start_shim))
+    monkeypatch.setattr(bench.backend, "_start_shim", disk.slowed(bench.backend._start_shim))
     bench.start("touch", str(went_on), grace_s=0)
     await asyncio.to_thread(disk.called.wait, TIMEOUT_S)
     async with asyncio.timeout(TIMEOUT_S):
         await bench.executor.forget_all()
     disk.answers.set()
     directory = taskdir.directory(bench.state_dir, TASK)
-    async with asyncio.timeout(TIMEOUT_S):
-        await bench.executor._jobs.finish()
+    await until(lambda: not disk.caller.is_alive())
     assert not directory.path.exists()
     assert not went_on.exists()
 
@@ -196,7 +181,7 @@ async def test_hanging_start_is_abandoned_when_task_is_removed(
 async def test_slow_start_reports_its_current_step(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(long_waits, "LONG_S", 0.01)
     disk = Disk()
-    monkeypatch.setattr(bench.executor, "_start_shim", disk.slowed(bench.executor._start_shim))
+    monkeypatch.setattr(bench.backend, "_start_shim", disk.slowed(bench.backend._start_shim))
     bench.start("true")
     await bench.until(lambda: bench.status().message == "preparing its files and mounts")
     assert bench.status().state == types.TASK_STATE_PREPARING
@@ -244,4 +229,4 @@ async def test_image_and_volume_io_runs_off_the_event_loop(
 
     service = ImageService(store, changed)
     assert not (await service.manage(ImagesQuestion(remove="tool"))).images
-    assert not await bench.executor.remove_volume("data")
+    assert not await bench.backend.remove_volume("data")

@@ -99,7 +99,10 @@ def test_unknown_file_system_is_named_in_the_error() -> None:
 
 async def labels(bench: Bench) -> dict[str, dict[str, str]]:
     """Return each volume's labels as a new executor reports them."""
-    return {each.name: dict(each.labels) for each in await bench.make().volumes()}
+    return {
+        each.name: dict(each.labels)
+        for each in await Bench(bench.state_dir, bench.namespace).backend.volumes()
+    }
 
 
 async def test_volume_keeps_its_original_labels(bench: Bench) -> None:

@@ -109,7 +109,7 @@ async def test_empty_volume_is_given_to_the_tasks_user(bench: Bench) -> None:
 async def test_exec_cannot_write_to_the_host(bench: Bench) -> None:
     bench.start("sleep", "infinity", user="root")
     await bench.reached(types.TASK_STATE_RUNNING)
-    done = await bench.executor.execute(TASK, ["python3", "-c", _TRY])
+    done = await bench.backend.execute(TASK, ["python3", "-c", _TRY])
     assert (done.out, done.err, done.exit_code) == (b"", b"", 0)
 
 

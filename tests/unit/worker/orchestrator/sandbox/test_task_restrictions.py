@@ -55,7 +55,7 @@ async def test_task_and_exec_cannot_read_host_keys(bench: Bench, key: int) -> No
     await bench.reached(types.TASK_STATE_RUNNING)
     refused = "-1 1 b''\n"
     await _written(bench, f"{refused}\n")
-    result = await bench.executor.execute(TASK, ["python3", "-c", _READ_KEY.replace("KEY", str(key))])
+    result = await bench.backend.execute(TASK, ["python3", "-c", _READ_KEY.replace("KEY", str(key))])
     assert result.out.decode() == refused
 
 
@@ -124,7 +124,7 @@ async def test_task_health_check_and_exec_get_only_the_listed_socket_families(be
     command = f"{probe} > /tmp/new; mv /tmp/new /tmp/task; sleep 1d"
     bench.start("sh", "-c", command, user="root", cap_add=["SETUID", "SYS_NICE"], health=check)
     await bench.reached(types.TASK_STATE_RUNNING)
-    result = await bench.executor.execute(TASK, ["sh", "-c", f"cat /tmp/task /tmp/check; {probe}"])
+    result = await bench.backend.execute(TASK, ["sh", "-c", f"cat /tmp/task /tmp/check; {probe}"])
     assert result.out.decode().splitlines() == ["1 2 10 16 17"] * 6
 
 

@@ -33,7 +33,7 @@ async def output(bench: Bench) -> list[str]:
 
 async def pid_1(bench: Bench) -> Path:
     await bench.reached(types.TASK_STATE_RUNNING)
-    return child_of(await bench.executor.init_pid(TASK))
+    return child_of(await bench.backend.init_pid(TASK))
 
 
 def shell_in(root: Path) -> Path:
@@ -102,7 +102,7 @@ async def test_pid_1_that_changed_its_user_dies_with_the_shim(bench: Bench) -> N
     bench.start("setpriv", "--reuid=1", "sh", "-c", "echo up; exec sleep 999", user="root", no_init=True)
     pidfd = libc.pidfd_open(int((await pid_1(bench)).name))
     await _written(bench, "up\n")
-    assert (await bench.executor.execute(TASK, ["test", "-e", "/proc/self/stat"])).exit_code == 0
+    assert (await bench.backend.execute(TASK, ["test", "-e", "/proc/self/stat"])).exit_code == 0
     os.kill(taskdir.directory(bench.state_dir, TASK).status().pid, signal.SIGKILL)
     await shims.readable(pidfd)
     os.close(pidfd)

@@ -1,0 +1,266 @@
+"""The supervisor of a node's tasks, which has back ends do the work that lifecycle.py calls for.
+
+If the worker dies, its tasks keep running and the next worker process adopts them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final, Protocol
+
+import structlog
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
+from swarmnet.core.errors import FailedPrecondition, SwarmnetError
+from swarmnet.host.aio.jobs import Jobs
+from swarmnet.worker.orchestrator import lifecycle
+from swarmnet.worker.orchestrator.lifecycle import Adopted, Event, Exited, Goal, Life, Phase, Progress, Work
+from swarmnet.worker.orchestrator.predecessors import Claim
+from swarmnet.worker.orchestrator.process import shutdown
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
+from swarmnet.worker.threads import Threads
+
+log = structlog.get_logger()
+_STUCK_START_S: Final = 15.0
+"""How long a stopped task waits for the creation of its files, for example on an unresponsive disk."""
+
+Found = Callable[[Claim, TaskStatus], None]
+Enter = Callable[[Phase], Coroutine[None, None, None]]
+
+
+class Backend(Protocol):
+    """A way to run tasks. The supervisor cancels a call once the task's state no longer needs it."""
+
+    async def adopt(self, found: Found) -> None:
+        """Call `found` for each task of a previous worker process, now or later."""
+
+    def may_have(self, task_id: str, /) -> bool:
+        """Report whether `adopt` may yet find the task running."""
+
+    async def start(self, run: Run, spec: TaskSpec, enter: Enter) -> None:
+        """Start the task, entering each phase up to LAUNCHING. Raise SwarmnetError if nothing started."""
+
+    async def watch(self, run: Run) -> TaskStatus:
+        """Report the task's health, and return its result once it has no process."""
+
+    async def stop(self, run: Run) -> None:
+        """Send the task its stop signal, and SIGKILL after its grace period."""
+
+    async def kill(self, run: Run) -> None:
+        """Kill the task, and wait until it has no process."""
+
+    async def finish(self, end: TaskStatus) -> None:
+        """Release what only a live task needs, and keep the result for the next worker process."""
+
+    async def remove(self, task_id: str) -> None:
+        """Delete all that is left of an ended task."""
+
+    async def clear(self, forget_tasks: Callable[[], Awaitable[None]]) -> None:
+        """Call `forget_tasks` if tasks can be removed now, then delete what they shared."""
+
+    async def close(self) -> None: ...
+
+
+@dataclass(slots=True)
+class Run:
+    """One run of a task. Its state changes only through `report`."""
+
+    task_id: str
+    backend: Backend
+    claim: Claim
+    life: Life
+    changed: Callable[[Run, Life], None]
+    spec: TaskSpec | None = None
+    """The spec, dropped after the start so that its secrets do not stay in memory."""
+    jobs: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
+    writing: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """The lock that keeps the changes to the task's records in order."""
+    gone: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def report(self, event: Event) -> None:
+        before, self.life = self.life, lifecycle.step(self.life, event)
+        if (status := self.life.status) != before.status:
+            state = types.TaskState.Name(status.state)
+            log.info("task changed", task=self.task_id, state=state, message=status.message)
+        if self.life != before:
+            self.changed(self, before)
+
+    def explain(self, text: str, reason: types.TaskReason.ValueType = types.TASK_REASON_UNSPECIFIED) -> None:
+        self.report(Progress(text, reason))
+
+
+class Supervisor:
+    """The supervisor of the tasks of all `backends`. It calls `changed` when a status or health changes."""
+
+    def __init__(self, backends: Sequence[Backend], state_dir: Path, changed: Callable[[], None]) -> None:
+        self._backends, self._state_dir, self._changed = backends, state_dir, changed
+        self._runs: dict[str, Run] = {}
+        self._logs_read: dict[str, asyncio.Event] = {}
+        self._jobs = Jobs()
+        self._threads = Threads()
+
+    def statuses(self) -> Mapping[str, TaskStatus]:
+        """Return the status of every task that has not been forgotten, by task id."""
+        return {id_: run.life.status for id_, run in self._runs.items()}
+
+    def is_alive(self, task_id: str) -> bool:
+        return task_id in self._runs and self._runs[task_id].life.phase is not Phase.ENDED
+
+    def has_exited(self, task_id: str) -> bool:
+        """Report whether a task has exited, even if its end is held back for a host shutdown."""
+        return task_id in self._runs and self._runs[task_id].life.phase >= Phase.HELD
+
+    def unhealthy(self) -> set[str]:
+        """Return the ids of the live tasks that must get no more clients."""
+        return {id_ for id_, run in self._runs.items() if run.life.is_withdrawn}
+
+    def claims(self) -> Mapping[str, Claim]:
+        """Return the claim of every task that may have processes, by task id."""
+        return {id_: run.claim for id_, run in self._runs.items() if self.is_alive(id_)}
+
+    async def adopt(self) -> None:
+        """Take over the tasks of a previous worker process."""
+        await self._threads.run(shutdown.clear, self._state_dir)
+        for backend in self._backends:
+            await backend.adopt(partial(self._found, backend))
+
+    def start(self, spec: TaskSpec) -> None:
+        """Start a task. Each task may be started only once."""
+        assert spec.task_id not in self._runs, "a task is started once"
+        backend = self._backend_for(spec)
+        phase = Phase.UNCONFIRMED if backend.may_have(spec.task_id) else Phase.FETCHING
+        run = self._add(spec.task_id, backend, spec.claim, phase)
+        run.spec = spec
+        self._drive(run, run.life)
+
+    def stop(self, task_id: str) -> None:
+        """Send the task its stop signal, and SIGKILL after its grace period. Repeated calls do nothing."""
+        self._runs[task_id].report(Goal.STOP)
+
+    def fail_disconnected(self, task_id: str) -> None:
+        """Stop a task that cannot get its network back, and report it as failed so that it is replaced."""
+        self._runs[task_id].report(Goal.FAIL_DISCONNECTED)
+
+    def forget(self, task_id: str) -> None:
+        """Stop the task, then remove its files and its status."""
+        self._runs[task_id].report(Goal.FORGET)
+
+    @contextmanager
+    def keep_log(self, task_id: str) -> Iterator[None]:
+        """Delay the removal of a task's log until the block ends, so that a slow reader gets its end."""
+        self._logs_read[task_id] = asyncio.Event()
+        try:
+            yield
+        finally:
+            self._logs_read.pop(task_id).set()
+
+    async def forget_all(self) -> None:
+        """Stop and remove all tasks, and wait until they are gone."""
+        for read in self._logs_read.values():
+            read.set()
+        await asyncio.gather(*(each.clear(partial(self._forget_tasks, each)) for each in self._backends))
+
+    async def close(self) -> None:
+        """Stop supervising the tasks and leave them running."""
+        await self._jobs.cancel()
+        for backend in self._backends:
+            await backend.close()
+        await self._jobs.cancel()  # those of tasks that were adopted meanwhile
+
+    def _backend_for(self, _spec: TaskSpec, /) -> Backend:
+        return self._backends[0]
+
+    async def _forget_tasks(self, backend: Backend) -> None:
+        runs = [run for run in self._runs.values() if run.backend is backend]
+        for run in runs:
+            run.report(Goal.FORGET)
+        for run in runs:
+            await run.gone.wait()
+
+    def _add(self, task_id: str, backend: Backend, claim: Claim, phase: Phase) -> Run:
+        life = Life(TaskStatus(task_id=task_id, state=types.TASK_STATE_PREPARING), phase)
+        run = self._runs[task_id] = Run(task_id, backend, claim, life, self._drive)
+        return run
+
+    def _found(self, backend: Backend, claim: Claim, status: TaskStatus) -> None:
+        run = self._runs.get(status.task_id) or self._add(status.task_id, backend, claim, Phase.UNCONFIRMED)
+        if run.backend is backend:
+            run.report(Adopted(status))
+        else:  # its image was loaded while the engine was silent, so it has started again as a process
+            self._jobs.start(backend.remove(status.task_id))
+
+    def _drive(self, run: Run, before: Life) -> None:
+        """Begin the work that the run's new state calls for, and cancel the rest."""
+        needed = lifecycle.work_for(run.life)
+        for work in run.jobs.keys() - needed:
+            run.jobs.pop(work).cancel()
+        for work in needed:
+            if work not in run.jobs:
+                run.jobs[work] = self._jobs.start(self._do(run, work))
+        if Work.START not in needed:
+            run.spec = None
+        if (run.life.status, run.life.is_withdrawn) != (before.status, before.is_withdrawn):
+            self._changed()
+
+    async def _do(self, run: Run, work: Work) -> None:
+        match work:
+            case Work.START:
+                run.report(await _kill_on_error(run, self._start(run)))
+            case Work.ABANDON_IF_STUCK:
+                await asyncio.sleep(_STUCK_START_S)
+                run.report(Exited(TaskStatus()))
+            case Work.WATCH:
+                run.report(await _kill_on_error(run, self._watch(run)))
+            case Work.STOP:
+                await run.backend.stop(run)
+            case Work.FINISH:
+                async with run.writing:
+                    await run.backend.finish(run.life.status)
+            case Work.REMOVE:
+                async with run.writing:
+                    await self._remove(run)
+
+    async def _start(self, run: Run) -> Event:
+        assert run.spec is not None, "an adopted task is not started"
+        try:
+            await run.backend.start(run, run.spec, partial(self._enter, run))
+        except SwarmnetError as error:
+            return Exited(TaskStatus(state=types.TASK_STATE_REJECTED, message=error.message))
+        return Phase.STARTED
+
+    async def _enter(self, run: Run, phase: Phase) -> None:
+        """Let a start go on to `phase`. Raise FailedPrecondition if the task was stopped."""
+        if phase is Phase.CREATING and await self._threads.run(shutdown.in_progress, self._state_dir):
+            run.explain("waiting for its host to shut down")
+            await asyncio.Event().wait()  # until the task or the worker is stopped
+        run.report(phase)
+        if run.life.phase is not phase:
+            raise FailedPrecondition(lifecycle.NEVER_STARTED)
+
+    async def _watch(self, run: Run) -> Event:
+        result = await run.backend.watch(run)
+        return Exited(result, await self._threads.run(shutdown.in_progress, self._state_dir))
+
+    async def _remove(self, run: Run) -> None:
+        if read := self._logs_read.get(run.task_id):
+            await read.wait()
+        await run.backend.remove(run.task_id)
+        del self._runs[run.task_id]
+        run.gone.set()
+        self._changed()
+
+
+async def _kill_on_error(run: Run, work: Awaitable[Event]) -> Event:
+    try:
+        return await work
+    except Exception as error:
+        log.exception("task supervision failed", task=run.task_id)
+        await run.backend.kill(run)
+        message = f"internal error in swarmnet-worker: {error!r}"
+        return Exited(TaskStatus(state=types.TASK_STATE_FAILED, message=message))
