@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from tests.engine.engine import IMAGE
@@ -15,11 +15,14 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.containers import EngineContainers
+from swarmnet.worker.orchestrator.docker.creation import ContainerFactory
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
+from swarmnet.worker.orchestrator.docker.records import Records
 from swarmnet.worker.orchestrator.executors import Executors
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process import shutdown, taskdir
 from swarmnet.worker.orchestrator.process.executor import Executor
+from swarmnet.worker.orchestrator.process.shims import ShimStarter
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
 __all__ = ["engine", "namespace"]
@@ -147,12 +150,6 @@ async def test_unhealthy_task_is_withdrawn_and_then_fails(node):
     assert (await node.reached(FAILED)).message == "unhealthy: ill"
 
 
-async def test_disconnected_task_fails(node):
-    await node.run()
-    node.tasks.fail_disconnected(TASK)
-    assert "lost its network" in (await node.reached(FAILED)).message
-
-
 async def test_no_task_starts_during_a_host_shutdown(node):
     await shutdown.stop_tasks(node.folder)
     node.start("true")
@@ -179,3 +176,47 @@ async def test_unexpected_error_kills_and_fails_the_task(node, monkeypatch):
     await node.restart_worker()
     assert "KeyError('surprise')" in (await node.reached(FAILED)).message
     assert not node.has_processes()
+
+
+async def test_disconnected_task_fails_and_can_run_afresh_while_its_reader_continues(node):
+    mark = "/tmp/used" if node.image == "host" else "/used"
+    script = f"test -e {mark} && exit 9; touch {mark}; {UNTIL_TOLD}"
+    await node.run(script)
+    node.tasks.fail_disconnected(TASK)
+    assert "lost its network" in (await node.reached(FAILED)).message
+    await node.tasks.read_logs(dispatcher.LogQuestion(tasks=[node.position]))  # to the end of that run
+    await node.run(script)
+    await node.restart_worker()
+    assert node.status.state == RUNNING
+    (node.flags / "end").touch()
+    await node.reached(types.TASK_STATE_COMPLETE)
+
+
+async def test_worker_that_dies_during_a_restart_leaves_the_earlier_end(node, monkeypatch):
+    node.start("exit 7")
+    end = await node.reached(FAILED)
+    with monkeypatch.context() as patch:
+        die = Mock(side_effect=asyncio.CancelledError)
+        patch.setattr(ShimStarter, "_fork", die)
+        patch.setattr(ContainerFactory, "_wait_for_holder", die)
+        node.start("true")
+        await until(lambda: die.called)
+    await node.restart_worker()
+    assert node.status == end
+    await node.run()
+
+
+async def test_next_worker_completes_a_stop(node, monkeypatch):
+    await node.run()
+    with monkeypatch.context() as patch:
+        for backend in (Executor, EngineContainers):
+            patch.setattr(backend, "stop", AsyncMock())
+        node.tasks.stop(TASK)
+        directory, records = taskdir.directory(node.folder, TASK), Records(node.folder)
+        await until(lambda: directory.was_stopped() or any(e.was_stopped for e in records.load()[0].values()))
+    await node.restart_worker()
+    await node.reached(SHUTDOWN)
+    await node.run()
+    await node.restart_worker()
+    (node.flags / "end").touch()
+    await node.reached(types.TASK_STATE_COMPLETE)

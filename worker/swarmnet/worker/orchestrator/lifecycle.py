@@ -44,6 +44,7 @@ class Work(Enum):
     START = auto()
     ABANDON_IF_STUCK = auto()
     WATCH = auto()
+    RECORD_STOP = auto()
     STOP = auto()
     FINISH = auto()
     REMOVE = auto()
@@ -130,6 +131,7 @@ def work_for(life: Life) -> list[Work]:
         Work.START: life.phase < Phase.STARTED,
         Work.ABANDON_IF_STUCK: life.phase is Phase.CREATING and is_stopping,
         Work.WATCH: life.phase in (Phase.STARTED, Phase.FAILING),
+        Work.RECORD_STOP: life.goal >= Goal.STOP,
         Work.STOP: life.phase in (Phase.STARTED, Phase.FAILING) and is_stopping,
         Work.FINISH: life.phase is Phase.ENDED,
         Work.REMOVE: life.phase is Phase.ENDED and life.goal is Goal.FORGET,

@@ -30,7 +30,8 @@ log = structlog.get_logger()
 _STUCK_START_S: Final = 15.0
 """How long a stopped task waits for the creation of its files, for example on an unresponsive disk."""
 
-Found = Callable[[Claim, TaskStatus], None]
+Found = Callable[[Claim, TaskStatus, bool], None]
+"""The callback for an adopted task: its claim, its status, and whether a stop was recorded for it."""
 Enter = Callable[[Phase], Coroutine[None, None, None]]
 
 
@@ -51,6 +52,9 @@ class Backend(Protocol):
 
     async def stop(self, run: Run) -> None:
         """Send the task its stop signal, and SIGKILL after its grace period."""
+
+    async def record_stop(self, task_id: str) -> None:
+        """Note for the next worker process that the task is being stopped, if possible."""
 
     async def kill(self, run: Run) -> None:
         """Kill the task, and wait until it has no process."""
@@ -78,6 +82,8 @@ class Run:
     changed: Callable[[Run, Life], None]
     spec: TaskSpec | None = None
     """The spec, dropped after the start so that its secrets do not stay in memory."""
+    earlier: TaskStatus | None = None
+    """The end of the previous run. The next worker process must find it until this run has started."""
     jobs: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
     """The lock that keeps the changes to the task's records in order."""
@@ -131,11 +137,15 @@ class Supervisor:
             await backend.adopt(partial(self._found, backend))
 
     def start(self, spec: TaskSpec) -> None:
-        """Start a task. Each task may be started only once."""
-        assert spec.task_id not in self._runs, "a task is started once"
-        backend = self._backend_for(spec)
-        phase = Phase.UNCONFIRMED if backend.may_have(spec.task_id) else Phase.FETCHING
-        run = self._add(spec.task_id, backend, spec.claim, phase)
+        """Start a task. One that has ended runs again under the same id, on the same back end."""
+        assert not self.is_alive(spec.task_id), "a task runs once at a time"
+        if earlier := self._runs.get(spec.task_id):
+            run = self._add(spec.task_id, earlier.backend, spec.claim, Phase.FETCHING)
+            run.earlier, run.writing = earlier.life.status, earlier.writing
+        else:
+            backend = self._backend_for(spec)
+            phase = Phase.UNCONFIRMED if backend.may_have(spec.task_id) else Phase.FETCHING
+            run = self._add(spec.task_id, backend, spec.claim, phase)
         run.spec = spec
         self._drive(run, run.life)
 
@@ -188,9 +198,10 @@ class Supervisor:
         run = self._runs[task_id] = Run(task_id, backend, claim, life, self._drive)
         return run
 
-    def _found(self, backend: Backend, claim: Claim, status: TaskStatus) -> None:
+    def _found(self, backend: Backend, claim: Claim, status: TaskStatus, was_stopped: bool) -> None:
         run = self._runs.get(status.task_id) or self._add(status.task_id, backend, claim, Phase.UNCONFIRMED)
         if run.backend is backend:
+            run.report(Goal.STOP if was_stopped else Goal.RUN)
             run.report(Adopted(status))
         else:  # its image was loaded while the engine was silent, so it has started again as a process
             self._jobs.start(backend.remove(status.task_id))
@@ -217,6 +228,9 @@ class Supervisor:
                 run.report(Exited(TaskStatus()))
             case Work.WATCH:
                 run.report(await _kill_on_error(run, self._watch(run)))
+            case Work.RECORD_STOP if run.life.goal is Goal.STOP:  # a forgotten task needs no record
+                async with run.writing:
+                    await run.backend.record_stop(run.task_id)
             case Work.STOP:
                 await run.backend.stop(run)
             case Work.FINISH:
@@ -228,6 +242,8 @@ class Supervisor:
 
     async def _start(self, run: Run) -> Event:
         assert run.spec is not None, "an adopted task is not started"
+        async with run.writing:
+            pass  # the previous run has now been cleaned up
         try:
             await run.backend.start(run, run.spec, partial(self._enter, run))
         except SwarmnetError as error:
@@ -251,7 +267,8 @@ class Supervisor:
         if read := self._logs_read.get(run.task_id):
             await read.wait()
         await run.backend.remove(run.task_id)
-        del self._runs[run.task_id]
+        if self._runs.get(run.task_id) is run:
+            del self._runs[run.task_id]
         run.gone.set()
         self._changed()
 

@@ -412,6 +412,8 @@ async def test_memory_limit_is_enforced(bench: Bench) -> None:
     bench.start("python3", "-c", eat, limits=limits)
     message = (await bench.reached(types.TASK_STATE_FAILED)).message
     assert message == "killed: the task exceeded its memory limit"
+    bench.start("sh", "-c", "kill -9 $$", limits=limits)  # a new run does not inherit the OOM kill
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "the command ended with 137"
     bench.executor.forget(TASK)
     await bench.until(lambda: TASK not in bench.executor.statuses())
     assert list(cgroups._groups(TASK, cgroups.ROOT)) == []

@@ -105,3 +105,14 @@ def test_busy_task_leaves_room_for_others_in_a_reply(tmp_path: Path) -> None:
     assert sum(line.task_id == "chatty" for line in answer.lines) > 1000
     assert answer.more
     assert answer.ByteSize() < 2 << 20
+
+
+@pytest.mark.parametrize("torn", [b"", b"17 o. cut sh"])
+def test_new_writer_continues_a_rotated_log(tmp_path, torn):
+    folder = str(tmp_path)
+    tasklog.Writer(folder, 50).feed("o", b"x" * 50 + b"\nold\n", 1)
+    position = tasklog.tail(folder, 0)
+    with max(tmp_path.glob("log.*")).open("ab") as file:
+        file.write(torn)
+    tasklog.Writer(folder, 50).feed("o", b"new\n", 2)
+    assert [each.data for each in tasklog.read(folder, position)[0]] == [b"new"]

@@ -85,10 +85,12 @@ class Logs:
         self._keep(_cursor(following, since_ns), log)
         return dispatcher.LogAnswer(lines=lines, next=[following], more=more)
 
-    def close(self) -> None:
+    def close(self, task_id: str | None = None) -> None:
+        """Close the open streams of one task, or of all. Their readers' positions stay valid."""
         for cursor, logs in list(self._open.items()):
-            for log in list(logs):
-                self._drop(cursor, log)
+            if task_id in (None, cursor.task_id):
+                for log in list(logs):
+                    self._drop(cursor, log)
 
     def _take(self, cursor: _Cursor) -> _Log | None:
         if not (logs := self._open.get(cursor)):

@@ -29,6 +29,9 @@ class Record:
     always_restarts: bool = False
     """True if the task is replaced however it ends."""
     result: TaskStatus | None = None
+    earlier: TaskStatus | None = None
+    """The result of the previous run, which counts if this run's container never started."""
+    was_stopped: bool = False
 
 
 class Records:
@@ -45,10 +48,18 @@ class Records:
             try:
                 saved = json.loads(path.read_bytes())
                 claim = Claim(saved["name"], saved["service_id"], frozenset(saved["volumes"]))
-                result = saved["result"] and json_format.ParseDict(
-                    saved["result"], TaskStatus(), ignore_unknown_fields=True
+                result, earlier = (
+                    each and json_format.ParseDict(each, TaskStatus(), ignore_unknown_fields=True)
+                    for each in (saved["result"], saved.get("earlier"))
                 )
-                records[path.stem] = Record(claim, saved["boot"], saved["always_restarts"], result)
+                records[path.stem] = Record(
+                    claim,
+                    saved["boot"],
+                    saved["always_restarts"],
+                    result,
+                    earlier,
+                    saved.get("stopped", False),
+                )
             except (OSError, ValueError, LookupError, TypeError, json_format.ParseError) as error:
                 log.warning("failed to read container record", file=str(path), error=str(error))
                 is_complete = False
@@ -62,6 +73,8 @@ class Records:
             "boot": record.boot,
             "always_restarts": record.always_restarts,
             "result": record.result and json_format.MessageToDict(record.result),
+            "earlier": record.earlier and json_format.MessageToDict(record.earlier),
+            "stopped": record.was_stopped,
         }
         replace_file(self._folder / f"{task_id}.json", json.dumps(saved).encode())
 

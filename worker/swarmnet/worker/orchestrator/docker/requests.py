@@ -22,7 +22,7 @@ from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 _NO_RESTART: Final = {"Name": "no"}
-"""The restart policy of all containers. Only the managers restart tasks."""
+"""The restart policy of all containers. The managers or the worker restart a task, in new containers."""
 
 
 def for_pull(spec: TaskSpec) -> dict[str, Any]:
