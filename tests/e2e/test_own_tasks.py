@@ -76,11 +76,16 @@ def test_logs_select_tasks_and_lines(lab):
     assert {line.split()[0] for line in ask(lab, "w1", "logs").splitlines()} == {"app.1", "once.1"}
 
 
-def test_logs_are_followed(lab):
+def test_followed_logs_continue_after_a_restart_in_place(lab):
+    task = json.loads(ask(lab, "w1", "ps --no-trunc --format json"))
     with Terminal(run_dir(lab, "w1"), "logs", "-f", "app", rows=30, columns=100) as terminal:
         terminal.expect("app.1 | two")
         ask(lab, "w1", "exec -d app.1 sh -c 'echo unread; echo three >/tmp/say'")
         terminal.expect("app.1 | three")
+        Swarm(lab).kill_task(task)
+        terminal.expect("app.1 | two")
+    eventually(lambda: run(lab, "w1", "exec app.1 true").status == 0, "the task runs again")
+    assert "app.1: restarted " in run(lab, "w1", "ps").err
 
 
 def test_exec_relays_pipes_and_is_logged_without_secrets(lab):
