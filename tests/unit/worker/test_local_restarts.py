@@ -12,6 +12,7 @@ from swarmnet.api.v1.types_pb2 import TASK_STATE_FAILED as FAILED
 from swarmnet.api.v1.types_pb2 import TASK_STATE_PREPARING as PREPARING
 from swarmnet.api.v1.types_pb2 import TASK_STATE_RUNNING as RUNNING
 from swarmnet.worker.agent import Agent
+from swarmnet.worker.assignment import needed_images
 from swarmnet.worker.orchestrator.local_restarts import shared_storage
 from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
 from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
@@ -196,6 +197,12 @@ async def test_task_restarts_only_once_its_storage_is_known_to_be_local(worker, 
     worker.storage.set_result(shared)
     await worker.woken.wait()
     assert await worker.wait(0) == (not shared)
+
+
+def test_image_of_an_outdated_task_is_kept_for_its_restart():
+    tasks = [task(spec={"image": "app:1"})]
+    assignment = dispatcher.Assignment(tasks=tasks, kept_images=["app:3"], has_kept_images=True)
+    assert needed_images(assignment) == {"app:1", "app:3"}
 
 
 def bind(source, **fields):

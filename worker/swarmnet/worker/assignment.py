@@ -26,6 +26,7 @@ from swarmnet.core.network.enforcement.rules import policy_of
 from swarmnet.core.network.leases import Grants
 from swarmnet.core.network.policy import Mode
 from swarmnet.core.orchestrator import service_egress
+from swarmnet.core.orchestrator.image_names import pinned
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.task_names import hostname_of
 from swarmnet.worker.compat.legacy_attachments import kind_of
@@ -128,6 +129,12 @@ def split_assignment(
         frozenset(e.task.meta.id for e in assignment.tasks if kind_of(e) == dispatcher.TASK_KIND_HOLDER),
     )
     return network, tasks
+
+
+def needed_images(assignment: dispatcher.Assignment) -> set[str] | None:
+    """Return the images for services, rollbacks and restarts in place; None if the managers list none."""
+    own = (pinned(each.task.spec.image, each.task.spec.image_digest) for each in assignment.tasks)
+    return {*assignment.kept_images, *own} if assignment.has_kept_images else None
 
 
 def _mtu_exempt(assignment: dispatcher.Assignment) -> frozenset[str]:
