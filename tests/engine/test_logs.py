@@ -15,7 +15,7 @@ __all__ = ["bench", "engine", "namespace"]
 
 class Reader:
     def __init__(self, bench: Bench) -> None:
-        self._containers = bench.containers
+        self._containers = bench.backend
         self._next = dispatcher.LogPosition(task_id=TASK, tail=-1)
 
     async def read(self) -> list[types.LogLine]:
@@ -85,4 +85,4 @@ async def test_container_gets_tty_oom_score_log_driver_and_volume_options(bench:
     assert [each.data for each in await Reader(bench).read()] == [b"terminal", b"321", b"1"]
     bench.containers.forget(TASK)
     await bench.until(lambda: TASK not in bench.containers.statuses())
-    assert await bench.containers.remove_volume("kept-in-memory")
+    assert await bench.backend.remove_volume("kept-in-memory")
