@@ -23,7 +23,7 @@ class Worker:
     """An agent whose passes the test runs, on the test's clock."""
 
     def __init__(self, folder):
-        self.bench, self.folder, self.now = Bench(folder / "endpoints.json"), folder / "histories", 100.0
+        self.bench, self.folder, self.now = Bench(folder / "endpoints.json"), folder / "histories", 1e9
         self.tasks, self.woken = self.bench.tasks, asyncio.Event()
         self.tasks.has_exited = lambda _: False
         self.storage = asyncio.get_running_loop().create_future()
@@ -127,6 +127,15 @@ async def test_task_that_was_told_to_stop_stays_down(worker):
     worker.assignment.tasks[0].task.desired_state = types.TASK_STATE_SHUTDOWN
     await worker.restart()
     assert not await worker.survives_crash()
+    assert worker.agent.own_tasks()[0].task.message == "boom"
+
+
+async def test_slow_pass_does_not_shorten_the_delay(worker):
+    crashed_at = asyncio.get_running_loop().time()
+    worker.now = crashed_at - 4
+    await worker.run_alone()
+    await worker.end()
+    assert worker.restarter.next_deadline(worker.now) >= crashed_at + 5
 
 
 @pytest.mark.parametrize("depart", [Agent.withdraw, Agent.prepare_to_leave])
