@@ -22,6 +22,7 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.worker.orchestrator.docker.client import Engine as Client
 from swarmnet.worker.orchestrator.docker.containers import EngineContainers
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
+from swarmnet.worker.orchestrator.local_restarts.shared_storage import SharedStorage
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.orchestrator.supervisor import Supervisor
@@ -163,23 +164,32 @@ async def test_a_named_volume_outlives_its_task(bench: Bench) -> None:
     bench.start("touch", "/data/x", service_spec=types.ServiceSpec(mounts=[mount]))
     await bench.reached(types.TASK_STATE_COMPLETE)
     with pytest.raises(FailedPrecondition, match="volume is in use"):
-        await bench.backend.remove_volume("data")
+        await bench.backend.volumes.remove_volume("data")
     bench.containers.forget(TASK)
     await bench.until(lambda: TASK not in bench.containers.statuses())
-    (volume,) = await bench.backend.volumes()
+    (volume,) = await bench.backend.volumes.volumes()
     assert (volume.name, volume.driver, dict(volume.labels)) == ("data", "local", {"team": "shop"})
     assert "x" in await asyncio.to_thread(os.listdir, volume.mountpoint)
-    assert await bench.backend.remove_volume("data")
-    assert await bench.backend.volumes() == []
+    assert await bench.backend.volumes.remove_volume("data")
+    assert await bench.backend.volumes.volumes() == []
 
 
 async def test_volumes_of_other_programs_are_reported_if_they_are_named_and_on_disk(bench: Bench) -> None:
-    before = await bench.backend.volume_names()
+    before = await bench.backend.volumes.local_names()
     kinds = ["by-hand"], [], ["--opt=type=tmpfs", "--opt=device=tmpfs", "in-memory"]
     made = [bench.engine.docker("volume", "create", *each).strip() for each in kinds]
-    after = await bench.backend.volume_names()
+    after = await bench.backend.volumes.local_names()
     bench.engine.docker("volume", "rm", *made)
     assert set(after) - set(before) == {"by-hand"}
+
+
+async def test_engines_definition_of_a_volume_decides_whether_it_is_shared(bench: Bench) -> None:
+    kinds = ["db"], ["--opt=type=nfs", "--opt=device=:/export", "db-on-server"]
+    made = [bench.engine.docker("volume", "create", *each).strip() for each in kinds]
+    storage = SharedStorage(lambda _, mount: bench.backend.volumes.resolve(mount))
+    found = [await storage.find(types.Task(spec={"mounts": [{"source": e, "target": "/d"}]})) for e in made]
+    bench.engine.docker("volume", "rm", *made)
+    assert found == ["", "/d is on shared storage (nfs)"]
 
 
 async def test_private_image_needs_registry_auth(bench: Bench) -> None:

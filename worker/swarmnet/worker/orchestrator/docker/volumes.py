@@ -28,7 +28,7 @@ class EngineVolumes:
     def __init__(self, engine: Engine, owner: str, hidden: Collection[str]) -> None:
         self._engine, self._owner, self._hidden = engine, owner, hidden
 
-    async def all(self) -> list[Volume]:
+    async def volumes(self) -> list[Volume]:
         """Return the volumes, or an empty list if the engine is unreachable."""
         return [
             Volume(
@@ -41,7 +41,7 @@ class EngineVolumes:
             for volume in await self._list()
         ]
 
-    async def remove(self, name: str) -> bool:
+    async def remove_volume(self, name: str) -> bool:
         """Remove a volume and report whether it existed. Raise FailedPrecondition if the engine refuses."""
         if not any(each["Name"] == name for each in await self._list()):
             return False
