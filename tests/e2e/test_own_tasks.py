@@ -63,6 +63,8 @@ def test_ps_lists_only_the_nodes_tasks_and_says_so(lab):
     row = json.loads(result.out)
     assert (row["Name"], row["Node"], row["CurrentState"].split()[0]) == ("app.1", "w1", "Running")
     assert "only the tasks of this node" in result.err
+    assert "Ended tasks are not shown (1)" in result.err
+    assert "its --restart-condition does not allow it" in run(lab, "w1", "ps -a").err
     assert ask(lab, "w1", "ps -a -f name=once --format {{.CurrentState}}") == "Failed\n"  # with no stale time
     assert ask(lab, "w1", "ps -a -f node=self --format {{.Name}}:{{.ExitCode}}") == "app.1:0\nonce.1:137\n"
     assert ask(lab, "w1", "ps --local -q", host="unix:///nowhere") == row["ID"] + "\n"

@@ -56,6 +56,7 @@ def worker_reading() -> of_worker.Reading:
         certificate_end_s=7,
         policy={"net": {"allowed": 9, "denied": 3, "would_deny": 0, "skipped": 1}},
         quota_drops={"conntrack": 2},
+        local_restarts={"web": 2},
     )
     return of_worker.Reading(member)
 

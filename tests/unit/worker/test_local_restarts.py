@@ -22,7 +22,8 @@ from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 class Worker:
     """An agent whose passes the test runs, on the test's clock."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, ping=None):
+        self.ping = ping
         self.bench, self.folder, self.now = Bench(folder / "endpoints.json"), folder / "histories", 1e9
         self.tasks, self.woken = self.bench.tasks, asyncio.Event()
         self.tasks.has_exited = lambda _: False
@@ -31,7 +32,7 @@ class Worker:
 
     def _start_process(self):
         self.reported = None
-        self.restarter = Restarter(HistoryFiles(self.folder), self._find_shared, self.woken.set)
+        self.restarter = Restarter(HistoryFiles(self.folder), self._find_shared, self.woken.set, self.ping)
         tasks = TaskReconciler(self.tasks, lambda: None, self.restarter)
         self.agent = Agent(self.bench.network, tasks, lambda all_, _: setattr(self, "reported", all_[TASK]))
 
@@ -154,7 +155,7 @@ async def test_limit_covers_the_managers_attempts_and_survives_the_worker(worker
     assert await worker.survives_crash()
     await worker.restart()
     assert not await worker.survives_crash()
-    assert "restart policy" in worker.agent.own_tasks()[0].task.message
+    assert "--restart-max-attempts 3" in worker.agent.own_tasks()[0].task.message
     await worker.connect()
     assert (worker.reported.state, worker.reported.local_restarts.count) == (FAILED, 2)
 
@@ -178,6 +179,22 @@ async def test_stateful_task_restarts_only_if_no_leader_can_know_of_its_end(work
         shutil.rmtree(worker.folder)
     await worker.restart()
     assert await worker.wait(60) == (not stateful or past == "withheld")
+
+
+@pytest.mark.parametrize("is_alive", [False, True])
+async def test_stateful_tasks_end_is_not_sent_into_a_dead_connection(tmp_path, is_alive):
+    answer = asyncio.Event()
+    worker = Worker(tmp_path, answer.wait)
+    await worker.run_alone(stateful=True)
+    await worker.connect()
+    assert not await worker.survives_crash()
+    assert worker.reported.state == PREPARING
+    worker.woken.clear()
+    answer.set() if is_alive else worker.restarter.set_alone(True)
+    await worker.woken.wait()
+    await worker.wait(0)
+    await worker.wait(1)
+    assert worker.reported.state == (FAILED if is_alive else RUNNING)
 
 
 async def test_restarted_worker_first_looks_for_a_leader(worker):

@@ -56,7 +56,8 @@ def restarts_hint(task: types.Task) -> str:
     if not (count := task.local_restarts.count):
         return ""
     times = "once" if count == 1 else f"{count} times"
-    return f"restarted {times} while its node had no leader (last cause: {task.local_restarts.cause})"
+    which = "" if task.desired_state <= types.TASK_STATE_RUNNING else f"the earlier task {task.meta.id} "
+    return f"{which}restarted {times} without a leader (last cause: {task.local_restarts.cause})"
 
 
 def describe_left_behind(volumes: Iterable[str], hostname: str) -> str:

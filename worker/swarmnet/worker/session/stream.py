@@ -48,6 +48,7 @@ FIRST_PAUSE_S: Final = 0.05
 LONGEST_PAUSE_S: Final = 2.0
 _SHORT_S: Final = 1.0
 """A stream that ends sooner counts as a failure, which prevents a busy reconnect loop."""
+_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 _LEAVE_TIMEOUT_S: Final = 3.0
 _MOVED_HINT: Final = "If all managers have moved, run `swarmnet swarm reconnect ADDRESS` on this host"
 _CLOSED_HINT: Final = "The manager may be stopped or locked: run `swarmnet info` on its host"
@@ -94,6 +95,7 @@ class Session:
         self._state = NodeState()
         self._life = secrets.token_bytes(8)
         self._stream: Outgoing | None = None
+        self._channel: grpc.aio.Channel | None = None
         self._timeout: asyncio.Timeout | None = None
         self._answer_timeout_s = ANSWER_TIMEOUT_S
         self._interrupt = asyncio.Event()
@@ -160,6 +162,17 @@ class Session:
             return await self._run()
         finally:
             self._done.set()
+
+    async def ping(self) -> None:
+        """Wait for a round trip on the session's connection, or until a dead one has ended the session."""
+        if self._channel is not None:
+            with suppress(grpc.aio.AioRpcError):
+                check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(
+                    _HEALTH_CHECK
+                )
+                await check(b"", timeout=ANSWER_TIMEOUT_S)
+                return
+        await asyncio.sleep(_SHORT_S)
 
     def renew(self) -> None:
         """Reconnect immediately with a new Hello, because this host's or the managers' addresses changed."""
@@ -254,7 +267,7 @@ class Session:
             call = preserve_status(
                 dispatcher_pb2_grpc.DispatcherStub(channel).Session(stream.messages(hello))
             )
-            self._stream, limit_s = stream, self._answer_timeout_s
+            self._channel, self._stream, limit_s = channel, stream, self._answer_timeout_s
             try:
                 async with asyncio.timeout(limit_s) as self._timeout:
                     await call.initial_metadata()
@@ -277,7 +290,7 @@ class Session:
             except grpc.aio.AioRpcError as error:
                 raise translate_rpc_error(error, manager.address) from None
             finally:
-                self._stream = self._timeout = None
+                self._channel = self._stream = self._timeout = None
                 stream.end()
                 call.cancel()
         return None

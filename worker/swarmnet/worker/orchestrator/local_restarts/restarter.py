@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -19,7 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment
-from swarmnet.worker.orchestrator.local_restarts.history import MIN_DELAY_S, History
+from swarmnet.worker.orchestrator.local_restarts.history import MIN_DELAY_S, History, must_run_once
 from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
 from swarmnet.worker.orchestrator.task_spec import has_ended
 
@@ -32,7 +32,8 @@ _RECONNECT_S: Final = 0.5
 class Restarter:
     """Decides which ends are withheld from the managers, and when those tasks start again.
 
-    `find_shared` describes a task's shared storage, if any. `wake` requests a reconciliation pass.
+    `find_shared` describes a task's shared storage, if any. `wake` requests a reconciliation pass. `ping`
+    returns once the session has proved to be alive.
     """
 
     def __init__(
@@ -40,14 +41,17 @@ class Restarter:
         histories: HistoryFiles,
         find_shared: Callable[[types.Task], Coroutine[Any, Any, str]],
         wake: Callable[[], None],
+        ping: Callable[[], Coroutine[Any, Any, None]] | None = None,
     ) -> None:
+        self._ping = ping
+        self._pings: dict[str, asyncio.Task[None]] = {}
         self._histories, self._find_shared, self._wake = histories, find_shared, wake
         self._is_alone = False
         self._wait_s = MIN_DELAY_S
         self._not_before: float | None = None
         self._checks: dict[str, asyncio.Task[str]] = {}
         self._withheld: dict[str, float] = {}
-        """When each task whose end is withheld may start; infinite while its storage is being examined."""
+        """When each task whose end is withheld may start; infinite while a check or ping is awaited."""
         self._obstacles: dict[str, str] = {}
         self.due: frozenset[str] = frozenset()
         """The ids of the tasks to start in this pass."""
@@ -56,6 +60,7 @@ class Restarter:
         """Record whether this worker lacks a leader, and no manager has refused it."""
         if is_alone != self._is_alone:
             self._is_alone, self._not_before = is_alone, None
+            _cancel_except(self._pings, ())
             self._wake()
         if not is_alone:
             self._wait_s = _RECONNECT_S
@@ -73,14 +78,14 @@ class Restarter:
             # Without a history, an earlier worker may have reported the end.
             history = (saved or History(was_reported=not _is_running(status))).observe(status, now)
             if has_ended(status):
-                if self._is_alone and assigned.should_run and assignment.may_restart:
+                if assigned.should_run and assignment.may_restart:
                     self._review_end(assigned, status, history, assignment.blobs)
                 if task_id not in self._withheld and not history.was_reported:
                     history = replace(history, was_reported=True)
             if history is not saved:
                 self._histories.put(task_id, history)
-        for task_id in self._checks.keys() - self._withheld.keys() - self._obstacles.keys():
-            self._checks.pop(task_id).cancel()
+        _cancel_except(self._checks, self._withheld.keys() | self._obstacles.keys())
+        _cancel_except(self._pings, self._withheld)
         self.due = frozenset(id_ for id_, due_at in self._withheld.items() if now >= due_at)
 
     def _review_end(
@@ -88,12 +93,27 @@ class Restarter:
     ) -> None:
         task, earlier = assigned.task, assigned.earlier_attempts
         obstacle = history.obstacle(task, end, earlier=earlier, blob_ids=blobs, boot_time=_boot_time())
-        if (found := obstacle or self._shared_storage(task)) is None:
+        if not self._is_alone:
+            if not obstacle and must_run_once(task.spec) and not self._is_session_alive(end.task_id):
+                self._withheld[end.task_id] = math.inf
+        elif (found := obstacle or self._shared_storage(task)) is None:
             self._withheld[end.task_id] = math.inf
         elif found:
             self._obstacles[end.task_id] = found
         else:
             self._withheld[end.task_id] = max(history.due_at(task), self._not_before or 0)
+
+    def _is_session_alive(self, task_id: str) -> bool:
+        """Report whether a manager has answered since a task ended.
+
+        A dead connection looks alive for seconds, and an end that was sent into it rules out a restart.
+        """
+        if self._ping is None:
+            return True
+        if task_id not in self._pings:
+            self._pings[task_id] = asyncio.create_task(self._ping())
+            self._pings[task_id].add_done_callback(lambda _: self._wake())
+        return self._pings[task_id].done()
 
     def _shared_storage(self, task: types.Task) -> str | None:
         """Return the result of `find_shared`, or None until there is one."""
@@ -134,9 +154,13 @@ class Restarter:
         counted.MergeFrom(status)
         return counted
 
-    def outlook(self, task_id: str) -> str:
+    def outlook(self, task: types.Task) -> str:
         """Say whether an ended task will start again. With a leader, return ""."""
-        if task_id in self._obstacles:
+        if not self._is_alone:
+            return ""
+        if is_job(task.spec):
+            return "only a leader continues a job"
+        if (task_id := task.meta.id) in self._obstacles:
             return f"not restarted, because {self._obstacles[task_id]}"
         if self._withheld.get(task_id) == math.inf:
             return "waiting for its mounts to be examined"
@@ -146,8 +170,13 @@ class Restarter:
         return min((each for each in self._withheld.values() if now < each < math.inf), default=None)
 
     def close(self) -> None:
-        while self._checks:
-            self._checks.popitem()[1].cancel()
+        _cancel_except(self._checks, ())
+        _cancel_except(self._pings, ())
+
+
+def _cancel_except(jobs: dict[str, asyncio.Task[Any]], kept: Collection[str]) -> None:
+    for task_id in jobs.keys() - kept:
+        jobs.pop(task_id).cancel()
 
 
 def _is_kept_running(task: types.Task) -> bool:
