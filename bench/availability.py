@@ -7,6 +7,7 @@
     drain       a node with both stop-first replicas is drained, and one with the only start-first replica
     reboot      a host with one of two replicas reboots without a drain: a worker's, and the leader's
     isolation   the worker of a pinned task loses the managers
+    crash       the only replica crashes while the only manager is down, or two of three are
     power       a host with one of three tasks loses power
     blocked     the tunnels of a worker with one of three tasks are blocked
 
@@ -18,6 +19,7 @@ A smoke run has one plain swarm and no previous release.
 from __future__ import annotations
 
 import json
+import math
 import os
 import shutil
 import subprocess
@@ -29,7 +31,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.availability_app import INTERVAL_S
+from bench.availability_app import INTERVAL_S, STARTUP_S
 from bench.availability_events import EVENTS
 from bench.availability_stage import Request, host_names
 from bench.previous_release import ROOT, install_release
@@ -38,6 +40,10 @@ from bench.report import Report, Target, new_parser, parse, reporting
 _CURRENT: Final = Path(sys.executable).parent
 _COMPARED: Final = ("restart", "power")
 _DETECTION_S: Final = 10
+_RECOVERY_S: Final = 5 + 5 + STARTUP_S + 1
+"""The default restart delay, the worker's allowance, the server's start and its next health check."""
+_ONLY_CURRENT: Final = ("upgrade", "crash")
+"""Releases up to 0.6.0 would leave the crashed task down."""
 
 
 def count_failures(requests: Sequence[Request]) -> float:
@@ -52,6 +58,13 @@ def measure_outage_s(requests: Sequence[Request]) -> float:
     """Return the time that the requests from the first failed one to the last failed one cover."""
     failed = [each.began_s for each in requests if each.error]
     return round(max(failed) - min(failed) + INTERVAL_S, 1) if failed else 0
+
+
+def measure_recovery_s(requests: Sequence[Request]) -> float:
+    """Return the time from the event to the first answer after the last failed request."""
+    failed_s = max((each.began_s for each in requests if each.error), default=0)
+    answers = (each.began_s + each.took_s for each in requests if each.began_s > failed_s)
+    return round(min(answers, default=math.inf), 1)
 
 
 def find_longest_wait_s(requests: Sequence[Request]) -> float:
@@ -70,6 +83,7 @@ _LOSSLESS: Final = (
     Measure("longest wait", "s", find_longest_wait_s),
 )
 _MEASURES: Final = dict.fromkeys(EVENTS, _LOSSLESS) | {
+    "crash": (Measure("serves again after", "s", measure_recovery_s, Target(_RECOVERY_S, "max")),),
     "power": (
         Measure("failed", "requests", count_failures),
         Measure("failures last", "s", measure_outage_s, Target(1.6)),
@@ -100,7 +114,9 @@ class Setup:
 
 def plan_steps(events: Sequence[str], previous: Path | None, compared: Sequence[str]) -> list[str]:
     """Return the directories and events for availability_events.py."""
-    before = [(previous, each) for each in events if previous and each in compared and each != "upgrade"]
+    before = [
+        (previous, each) for each in events if previous and each in compared and each not in _ONLY_CURRENT
+    ]
     after = [(_CURRENT, each) for each in events if each != "upgrade"]
     upgrade = [(_CURRENT, "upgrade")] if previous and (before or "upgrade" in events) else []
     steps = (str(word) for step in (*before, *upgrade, *after) for word in step)

@@ -1,6 +1,6 @@
 """The application of bench/availability.py. It runs as `python3 -c`, with only the standard library.
 
-server PORT                   answers each request with $TASK, and exits at once on SIGTERM
+server PORT                   answers each request with $TASK, and exits at once on SIGTERM or CRASH
 client HOST PORT SWITCH LOG   starts ten requests a second while the file SWITCH exists, and logs each
 """
 
@@ -18,19 +18,21 @@ from contextlib import suppress
 
 INTERVAL_S = 0.1
 STARTED = "started"
+CRASH = b"!"
+STARTUP_S = 1.0
 _TIMEOUT_S = 3.0
-_STARTUP_S = 1.0
 
 
 def serve(port: int, name: str) -> None:
     def answer(connection: socket.socket) -> None:
         with connection, suppress(OSError):
             connection.settimeout(_TIMEOUT_S)
-            connection.recv(1)
+            if connection.recv(1) == CRASH:
+                os._exit(1)
             connection.sendall(name.encode())
 
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
-    time.sleep(_STARTUP_S)
+    time.sleep(STARTUP_S)
     listener = socket.create_server(("", port), backlog=1024)
     while True:
         threading.Thread(target=answer, args=(listener.accept()[0],)).start()

@@ -9,12 +9,14 @@ Appends the line [PROGRAMS, EVENT, case, window] to FILE for each measurement.
 from __future__ import annotations
 
 import json
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from bench.availability_app import CRASH
 from bench.availability_stage import WORKERS, Stage, Window, note, wait_until
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -25,6 +27,8 @@ from swarmnet.lab import Lab
 Cases = Iterator[tuple[str, Window]]
 
 _POWER_CUTS: Final = 5
+_CRASHES: Final = 3
+_EXIT_S: Final = 30.0
 _OFF_S: Final = 5.0
 _ISOLATED_S: Final = 25.0
 """Well beyond the 15 s after which a worker is marked down."""
@@ -78,6 +82,23 @@ def isolate(stage: Stage) -> Cases:
     yield "pinned task's worker loses the managers", window
 
 
+def crash(stage: Stage) -> Cases:
+    """Crash the only replica just after the quorum is lost. Of three managers, the leader is left."""
+    managers = [host.name for host in stage.lab.of_kind("manager")]
+    killed = managers[len(managers) // 2 :]
+    with stage.serving(["w2"], ""):
+        for host in killed:
+            stage.lab.kill(host, daemon="manager")
+        for _ in range(1 if stage.smoke else _CRASHES):
+            with stage.counting() as window:
+                _crash_server(stage)
+                stage.wait_for_answers(1)
+            yield "crash without managers", window
+        for host in killed:
+            stage.start(host, "manager").wait_until_answering()
+        stage.wait_for_nodes()
+
+
 def cut_power(stage: Stage) -> Cases:
     with stage.serving(WORKERS, "--mode global"):
         for _ in range(1 if stage.smoke else _POWER_CUTS):
@@ -107,6 +128,12 @@ def block(stage: Stage) -> Cases:
         stage.wait_for_answers(len(WORKERS))
 
 
+def _crash_server(stage: Stage) -> None:
+    with socket.create_connection((str(stage.lab.host("w1").address), 8080), _EXIT_S) as connection:
+        connection.sendall(CRASH)
+        connection.recv(1)  # returns when the server has ended
+
+
 def _boot_later(stage: Stage, host: str, *, tasks: int) -> None:
     note(f"{host} is off")
     stage.observe(_OFF_S)
@@ -131,6 +158,7 @@ EVENTS: Final[dict[str, Callable[[Stage], Cases]]] = {
     "drain": drain,
     "reboot": reboot,
     "isolation": isolate,
+    "crash": crash,
     "power": cut_power,
     "blocked": block,
 }

@@ -13,7 +13,7 @@ import pytest
 
 ROOT: Final = Path(__file__).parents[2]
 FIGURES: Final = {
-    "availability": 32,
+    "availability": 34,
     "balancer": 3,
     "baseline": 2,
     "cli": 7,
