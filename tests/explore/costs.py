@@ -9,7 +9,7 @@ _SECONDS: Final = {
     2: ("settle", "start", "boot", "files rm", "network rm", "service exclude", "shutdown", "stack redeploy"),
     5: ("node maintain", "node rejoin", "own dns", "service break", "service stall", "task sicken"),
     6: ("service crowd", "stack rename", "swarm unlock", "volume choose"),
-    7: ("check", "root rotate", "node demote", "trial clients"),
+    7: ("check", "root rotate", "node demote", "trial clients", "task fail"),
     12: ("first packet", "node drain", "service evict", "service roll", "block esp", "service forward"),
     15: ("service strand", "shutdown watched", "silent", "trial pacing", "trial placement"),
     20: ("block", "node promote", "swarm restore", "renumber"),

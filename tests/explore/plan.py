@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Final, Self
 
-from tests.explore import drills, volume_drills, workload
+from tests.explore import drills, restart_drills, volume_drills, workload
 from tests.explore.actions import (  # noqa: F401  they register
     absences,
     addresses,
@@ -38,6 +38,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     nodes,
     paths,
     power,
+    restarts,
     services,
     stacks,
     trials,
@@ -194,7 +195,7 @@ class _Author:
         if any(self.add(drill(self.dice, self.model)) for _ in range(_ATTEMPTS)):
             for edit in workload.EDITS if self.model.faults else ():  # the returning node must catch up
                 self.add(edit(self.dice, self.model))
-            if drill in volume_drills.DRILLS:  # their services may have displaced the workload
+            if drill in (*volume_drills.DRILLS, *restart_drills.DRILLS):  # they may displace the workload
                 self.end_round()
             else:
                 self.add([CHECK])

@@ -40,6 +40,7 @@ def measure(runs):
         counts["verbs"] += len({verb for verb, *_ in lines})
         for verb, checked, model in lines:
             if verb != CHECK:
+                counts["failures without a leader"] += verb == "task fail"
                 counts["changes during faults"] += bool(model.faults) and not ACTIONS[verb].is_fault
             elif model.changes.faults:
                 counts["faulty rounds"] += 1
@@ -52,6 +53,7 @@ def test_faults_meet_replicated_services_under_traffic():
     means = measure(3)
     assert means["faulty rounds"] > 33
     assert means["changes during faults"] > 125
+    assert means["failures without a leader"] > 4
     assert means["verbs"] > 44
     assert min(means["called"], means["published"]) > 0.75 * means["faulty rounds"]
     assert means["guarded"] > 0.4 * means["faulty rounds"]

@@ -31,6 +31,13 @@ COUNTED = {
     ],
     "deploys": ["unchanged deploys", "unhealthy tasks replaced", "probes beside unready tasks"],
     "cluster": ["daemons upgraded", "promotions", "root rotations", "restores", "copies chosen"],
+    "restarts": [
+        "crashed tasks back without a leader",
+        "unhealthy tasks back without a leader",
+        "routes and names back without a leader",
+        "tasks left down without a leader",
+        "restart counts judged",
+    ],
 }
 """What each plan must have judged. pytest-xdist deals them in pairs, so a short one follows a long one."""
 

@@ -20,13 +20,16 @@ _EDITS: Final = (
 )
 _ANY_TIME: Final = (*_EDITS, "wait", "settle", "raft transfer-leader")
 """The verbs whose results the model also knows in an upgrade, a promotion, or before a restore."""
+_WHILE_LOCKED: Final = ("swarm lock", "task crash", "task fail", "kill", "stop", "restart", "start", "wait")
+_LOCKED: Final = Fault(Kind.STOPPED, "m1", "manager")
 
 
 def constrain(before: Model, verb: str, model: Model) -> None:
     """Raise Inapplicable if an action, which led to `model`, does not fit an operation that is under way."""
     if before.outdated:  # docs/upgrade.md, "While older nodes remain"
         require(verb in (*_ANY_TIME, "upgrade", "start", "root rotate"))
-    require(before.is_locked == (verb == Unlock.verb))
+    if model.is_locked:
+        require(verb in _WHILE_LOCKED and _LOCKED in model.faults)
     if before.promoted:  # faults would have to know the new quorum
         require(verb in (*_ANY_TIME, "node demote", "root rotate"))
     require(not (model.changes.rotating_root and model.changes.rejoined))  # the tokens change at any time
@@ -125,7 +128,7 @@ class RotateRoot(Action):
 
 
 class Lock(Action):
-    """`swarm lock` turns on autolock, and kills the only manager. `swarm unlock` must follow."""
+    """`swarm lock` turns on autolock, and restarts the only manager, which waits for `swarm unlock`."""
 
     verb, weight, is_fault = "swarm lock", 1, True
 
@@ -134,7 +137,7 @@ class Lock(Action):
 
     def expect(self, model: Model) -> None:
         require(model.setup.managers == 1 and not model.setup.soak and not model.changes.faults)
-        model.faults.append(Fault(Kind.STOPPED, "m1", "manager"))
+        model.faults.append(_LOCKED)
         model.is_locked = True
 
     def perform(self, swarm: Swarm) -> None:
@@ -144,11 +147,12 @@ class Lock(Action):
 
 
 class Unlock(Action):
-    """`swarm unlock` starts the manager. An unlock, an init and a join fail before it turns the lock off."""
+    """`swarm unlock` unlocks the manager. An unlock, an init and a join fail first, and autolock ends."""
 
     verb, is_fault, needs_manager = "swarm unlock", True, False
 
     def expect(self, model: Model) -> None:
+        require(model.is_locked and model.faults == [_LOCKED])
         model.faults, model.is_locked = [], False
 
     def perform(self, swarm: Swarm) -> dict[str, int]:

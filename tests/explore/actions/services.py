@@ -366,6 +366,7 @@ class RemoveService(Action):
 
     def expect(self, model: Model, name: str) -> None:
         require(model.services.pop(name, None))
+        model.exhausted.discard(name)
         model.previous.pop(name, None)
         model.changes.replaced.add(name)
 

@@ -13,8 +13,8 @@ from tests.explore.model.slots import Copy, Run, Slot
 from tests.explore.model.state import DATA_FOLDER, Service
 
 _RECORDER: Final = Path(__file__).with_name("recorder.py").read_text()
-JOB: Final = "journal.recv(1)"
-"""The program of a job, which completes when the journal tells it to."""
+JOB: Final = "os._exit(len(journal.recv(1)))"
+"""The program of a job, which completes or fails when the journal tells it to."""
 
 
 class Journal:
@@ -59,9 +59,16 @@ class Journal:
             self._finished.add(job.serial)
             self._release_jobs()
 
+    def fail_job(self, run: Run) -> None:
+        with self._lock:
+            self._open[run].send(b"!")
+
     def mark_sick(self, task: str) -> None:
         """Make the task fail the check of `--check-often`."""
         (self._folder / f"sick-{task}").touch()
+
+    def cure(self, task: str) -> None:
+        (self._folder / f"sick-{task}").unlink(missing_ok=True)
 
     def clear(self) -> None:
         with self._lock:
@@ -86,9 +93,8 @@ class Journal:
             beside = tuple(each for each in self._open if each.slot == slot)
             others = len({each.slot for each in self._open if each.slot.serial == slot.serial} - {slot})
             sharers = tuple(each for each in self._open if volume and each.copy == (host, volume))
-            run = Run(
-                task, slot, host, node, time.monotonic(), tuple(writers), beside, others, volume, sharers
-            )
+            earlier, now = tuple(each for each in self._runs if each.task == task), time.monotonic()
+            run = Run(task, slot, host, node, now, tuple(writers), beside, others, volume, sharers, earlier)
             self._runs.append(run)
             self._open[run] = sock
             self._release_jobs()

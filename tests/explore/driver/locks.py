@@ -19,12 +19,12 @@ def lock(swarm: Swarm, host: str) -> None:
     (swarm.lab.folder / "unlock-key").write_text(swarm.command("swarm", "unlock-key", "-q"))
     (swarm.lab.folder / "token").write_text(swarm.command("swarm", "join-token", "-q", "manager").strip())
     swarm.lab.kill(host, daemon="manager")
+    swarm.lab.start(host, daemon="manager")
 
 
 def unlock(swarm: Swarm, host: str) -> None:
     lab = swarm.lab
     command = ["sh", "-c", 'swarmnet swarm unlock < "$0"', str(lab.folder / "unlock-key")]
-    lab.start(host, daemon="manager")
     with inside(lab.network_namespace(lab.host(host), "")):
         blocker = socket.create_server(("", SWARM_PORT))
     with blocker:

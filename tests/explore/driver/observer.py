@@ -10,11 +10,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Final
 
 from tests.explore.driver.swarm import Swarm
-from tests.explore.model.causes import Life
+from tests.explore.model.causes import Gap, Life
 from tests.explore.model.handovers import Sighting
+from tests.explore.model.slots import Run
 from tests.explore.model.state import Placement
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -53,8 +55,8 @@ class Observer:
         """The tasks as the managers report them."""
         self._past: set[str] = set()
         """The tasks of earlier rounds that the managers still list."""
-        self._exits: dict[str, tuple[float, float]] = {}
-        """The times between which each task's process ended."""
+        self._exits: dict[Run, tuple[float, float]] = {}
+        """The times between which each process ended."""
         self._sightings: list[Sighting] = []
         for each in (self._run, self._watch_processes):
             threading.Thread(target=each, daemon=True).start()
@@ -68,7 +70,7 @@ class Observer:
             self._past |= lives.keys() - self._lives.keys()
         runs = {each.task: each for each in self._swarm.journal.runs()}
         for id_, run in runs.items():
-            if id_ in self._exits and id_ not in lives:  # it came and went between two polls
+            if run in self._exits and id_ not in lives:  # it came and went between two polls
                 lives[id_] = Life(
                     id_, run.slot.service, run.host, created=run.started - 1, wanted=run.started
                 )
@@ -76,12 +78,19 @@ class Observer:
             times = {"serving": max(life.serving, runs[id_].started if id_ in runs else math.inf)}
             if id_ in old:
                 times = {"created": -math.inf, "serving": -math.inf}
-            if id_ in self._exits and id_ not in after.ids():
+            if runs.get(id_) in self._exits and id_ not in after.ids():
                 times["retired"] = life.gone if life.gone < math.inf else -math.inf
-                times["alive"], times["gone"] = self._exits.pop(id_)
+                times["alive"], times["gone"] = self._exits.pop(runs[id_])
                 times["alive"] -= life.stop_s
-            lives[id_] = replace(life, **times)
+            gaps = tuple(self._take_gaps(runs[id_], life.stop_s)) if id_ in runs else ()
+            lives[id_] = replace(life, gaps=gaps, **times)
         return lives
+
+    def _take_gaps(self, last: Run, stop_s: float) -> Iterator[Gap]:
+        for old, new in pairwise((*last.earlier, last)):
+            if old in self._exits:
+                alive, gone = self._exits.pop(old)
+                yield Gap(alive - stop_s, gone, new.started)
 
     def take_sightings(self) -> list[Sighting]:
         """Return the users of fixed addresses at each poll since the last call."""
@@ -97,7 +106,7 @@ class Observer:
     def _watch_processes(self) -> None:
         alive, seen_at = set(), 0.0
         while True:
-            began, now = time.monotonic(), {each.task for each in self._swarm.journal.alive()}
+            began, now = time.monotonic(), set(self._swarm.journal.alive())
             times = seen_at - self._swarm.limit_s(_EXIT_S), time.monotonic()
             self._exits.update(dict.fromkeys(alive - now, times))
             alive, seen_at, self._load = now, began, max(self._load, os.getloadavg()[0])

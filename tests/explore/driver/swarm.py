@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -71,7 +72,8 @@ class Swarm:
         self.retired_tokens: set[str] = set()
         """The join tokens from before each root rotation."""
         self._in_docker: list[Endpoint | str] = []
-        self._crashed: set[str] = set()
+        self._crashed: dict[str, float] = {}
+        """When each task or container was last made to crash."""
         self._clients = self.new_clients(timeout_s=self.limit_s(_SETTLE_S))
 
     def limit_s(self, seconds: float) -> float:
@@ -126,7 +128,7 @@ class Swarm:
     def crash(self, task: Endpoint) -> None:
         with suppress(OSError), inside(task.namespace), socket.socket(type=socket.SOCK_DGRAM) as sock:
             sock.sendto(b"crash", ("127.0.0.1", TARGET_PORTS[0]))  # fails if the task has ended already
-            self._crashed.add(task.id)
+            self._crashed[task.id] = time.monotonic()
 
     def repeat_lookups(self, lookups: list[Lookup], count: int) -> int:
         """Make each lookup `count` times, and return the number of answers."""
@@ -183,8 +185,10 @@ class Swarm:
             is_stopped = node.role == types.ROLE_MANAGER and node.hostname in self.model.stopped_managers()
             if node.state != types.NODE_STATE_READY and not is_stopped:
                 yield f"{node.hostname} is not ready"
+        restarted = {e.task for e in self.journal.alive() if e.started > self._crashed.get(e.task, inf)}
+        crashed = self._crashed.keys() - restarted
         for task in listing.tasks:
-            if not task.state == task.desired_state == _RUNNING or task.meta.id in self._crashed:
+            if not task.state == task.desired_state == _RUNNING or task.meta.id in crashed:
                 states = map(types.TaskState.Name, (task.state, task.desired_state))
                 yield "{}.{} is {}, to be {}: {}".format(task.spec.name, task.slot, *states, task.message)
             elif task.unreachable or task.stand_in:

@@ -25,10 +25,13 @@ _DEVIATIONS: Final = 6
 
 def only_serving_tasks_are_chosen(evidence: Evidence) -> Iterator[str]:
     """Balancers and names omit starting and stopping tasks, and balancers keep to their locality."""
-    choices = Choices(evidence.round, evidence.phases.times)
+    times = evidence.phases.times.copy()
+    for run in (each for each in evidence.swarm.journal.runs() if each.earlier and each.task in times):
+        times[run.task] = times[run.task]._replace(restarted=run.started)
+    choices = Choices(evidence.round, times)
     for probe in evidence.rulings():
-        times = f"{_clock(probe.sent_at)} to {_clock(probe.finished_at)}"
-        yield from (f"{times} {probe.target}: {each}" for each in choices.mistakes(probe.result()))
+        period = f"{_clock(probe.sent_at)} to {_clock(probe.finished_at)}"
+        yield from (f"{period} {probe.target}: {each}" for each in choices.mistakes(probe.result()))
 
 
 def _is_undisturbed(round_: Round, route: Route, *servers: Endpoint) -> bool:

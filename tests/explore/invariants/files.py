@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 from tests.explore.actions.files import TARGETS, content
 from tests.explore.invariants.evidence import Evidence
+from tests.explore.model.state import Endpoint, Model
 
 
 def tasks_have_their_files(evidence: Evidence) -> Iterator[str]:
     """Each task has its service's secret and config, and none from another version."""
-    model, processes = evidence.round.model, _servers()
-    for task in (each for each in evidence.round.after.endpoints if each.owner in model.services):
+    return wrong_files(evidence.round.model, evidence.round.after.endpoints)
+
+
+def wrong_files(model: Model, endpoints: Iterable[Endpoint]) -> Iterator[str]:
+    processes = _servers()
+    for task in (each for each in endpoints if each.owner in model.services):
         if task.id not in processes:
             yield f"{task} ({task.id}) has no process"
             continue

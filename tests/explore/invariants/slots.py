@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 
 from tests.explore.invariants.evidence import Evidence
+from tests.explore.model.excuses import NEWS_S
+from tests.explore.model.restarts import restart_mistake
 from tests.explore.model.slots import Run, Succession, forbidden_overlaps, successions
 from tests.explore.model.state import JOBS
 
@@ -21,12 +22,26 @@ def _successions(evidence: Evidence) -> Iterator[Succession]:
     return successions(evidence.swarm.journal.runs(), evidence.rounds)
 
 
-def tasks_start_once(evidence: Evidence) -> Iterator[str]:
-    """A task that keeps its ID is the same process, whatever happened to its node."""
-    starts = Counter(each.task for each in evidence.swarm.journal.runs())
-    return (
-        f"{each} started {starts[each.task]} times" for each in _new_runs(evidence) if starts[each.task] > 1
-    )
+def tasks_restart_only_without_a_leader(evidence: Evidence) -> Iterator[str]:
+    """A task that keeps its ID is the same process, unless it failed while its worker had no leader."""
+    for run in (each for each in _new_runs(evidence) if each.earlier):
+        evidence.counts["restarts in place"] += 1
+        if mistake := restart_mistake(evidence.round, run):
+            yield f"{run} started again {mistake}"
+
+
+def restarts_reach_the_managers(evidence: Evidence) -> Iterator[str]:
+    runs = {each.task: each for each in evidence.swarm.journal.alive()}
+    evidence.counts["restart counts judged"] += sum(bool(each.earlier) for each in runs.values())
+
+    def wrong() -> list[str]:
+        return [
+            f"{run} restarted {len(run.earlier)} times, but the managers count {task.local_restarts.count}"
+            for task in evidence.swarm.api.ListTasks(control.ListTasksRequest()).tasks
+            if (run := runs.get(task.meta.id)) and task.local_restarts.count != len(run.earlier)
+        ]
+
+    yield from evidence.lasting(wrong, NEWS_S)
 
 
 def successors_wait(evidence: Evidence) -> Iterator[str]:

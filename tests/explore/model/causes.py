@@ -7,8 +7,12 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import pairwise
 from math import inf
+from typing import Final, NamedTuple
 
 from tests.explore.model.state import EngineState, Fault, Kind, Model
+
+LAUNCH_S: Final = 1.0
+"""The time from the start of a task's process until it reports to the journal."""
 
 
 @dataclass(frozen=True)
@@ -19,6 +23,14 @@ class Step:
     performed: float
     model: Model
     line: str = ""
+
+
+class Gap(NamedTuple):
+    """The time between two runs of a task that restarted in place. See `Life` for the first two fields."""
+
+    alive: float
+    gone: float
+    restarted: float
 
 
 @dataclass(frozen=True)
@@ -44,6 +56,11 @@ class Life:
     """How long its process stays after the stop signal, without serving."""
     retired: float = -inf
     """When the managers first listed it as ended. After a power cut, that is long after `gone`."""
+    gaps: tuple[Gap, ...] = ()
+
+    def has_stopped_by(self, time: float) -> bool:
+        """Report whether any run may have ended by then."""
+        return any(each.alive <= time for each in (self, *self.gaps))
 
 
 class Change(Enum):
@@ -56,6 +73,7 @@ class Change(Enum):
     STOP = auto()
     END = auto()
     CRASH = auto()
+    RESTART = auto()
     CONTAINER_START = auto()
     CONTAINER_END = auto()
     EVICTION = auto()
@@ -117,20 +135,35 @@ def crashes(steps: Sequence[Step], name: str) -> list[float]:
     """Return when each of the service's tasks was made to fail. Scaling down fails none."""
     times = []
     for before, step in pairwise(steps):
-        old, new = (each.model.services.get(name) for each in (before, step))
+        old, new = (each.model.workloads.get(name) for each in (before, step))
         if old and new and old.replicas == new.replicas:
             lost = step.model.changes.lost_tasks[name] - before.model.changes.lost_tasks[name]
             times += [step.began] * lost
     return times
 
 
-def of_task(steps: Sequence[Step], life: Life) -> Iterator[Cause]:
+def repaired_failures(steps: Sequence[Step], name: str, host: str) -> list[float]:
+    """Return when each failure was caused that the host's worker had to repair."""
+    return [
+        step.began
+        for before, step in pairwise(steps)
+        if step.model.changes.restarted[name, host] > before.model.changes.restarted[name, host]
+    ]
+
+
+def of_task(steps: Sequence[Step], life: Life, launch_s: float) -> Iterator[Cause]:
     def cause(what: Change, began: float, ended: float) -> Cause:
         return Cause(what, began, ended, ended, life.host, life.id)
 
+    start = Change.START if life.checks_port else Change.UNCHECKED_START
     if life.created > -inf:
-        what = Change.START if life.checks_port else Change.UNCHECKED_START
-        yield cause(what, life.created, min(life.serving, life.gone))
+        yield cause(start, life.created, min(life.serving, life.gone))
+    for gap in life.gaps:
+        caused = [each for each in repaired_failures(steps, life.owner, life.host) if each <= gap.gone]
+        launched = gap.restarted - launch_s
+        yield cause(Change.STOP, min([gap.alive, *caused[-1:]]), gap.gone)
+        yield Cause(Change.RESTART, *gap, life.host, life.id, ending=launched)
+        yield cause(start, launched, gap.restarted)
     if life.gone < inf:
         # A worker withdraws an unhealthy task without being told to.
         failures = [each for each in crashes(steps, life.owner) if each <= life.gone]

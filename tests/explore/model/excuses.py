@@ -14,7 +14,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from tests.explore.model.causes import Cause, Change, Life
-from tests.explore.model.state import CONTAINERS, DOCKER_CONTAINERS, Kind
+from tests.explore.model.state import CONTAINERS, DOCKER_CONTAINERS, OUTSIDE, Kind
 
 NEWS_S: Final = 4.0
 """The time in which a sound node learns of a change. The manual says usually one second."""
@@ -144,6 +144,10 @@ def from_subject(cause: Cause, path: Path) -> bool:
     return cause.subject in (path.client.id, path.client.owner)
 
 
+def from_subject_to_outside(cause: Cause, path: Path) -> bool:
+    return from_subject(cause, path) and path.server.host == OUTSIDE
+
+
 def at_subject(cause: Cause, path: Path) -> bool:
     return to_subject(cause, path) or from_subject(cause, path)
 
@@ -221,6 +225,11 @@ TABLE: Final = (
         avoided_s=BEFOREHAND),
     Row("server crashed", (Change.CRASH,), _DEAD | Harm.RESET, to_subject, APPLIED, _BALANCING,
         avoided_s=NEWS_S),
+    Row("client restarts", (Change.RESTART,), _OFF_NETWORK, from_subject, NEWS_S, _FAILURES),
+    Row("server restarts", (Change.RESTART,), _DEAD | Harm.RESET, to_subject, NEWS_S, _FAILURES,
+        avoided_s=NEWS_S),
+    Row("name not resolved again", (Change.RESTART,), Harm.LOSS, from_subject_to_outside, APPLIED,
+        "policy-reference.md"),
     Row("server stopping", (Change.STOP,), Harm.HIDDEN, to_subject, 0, _BALANCING),
     Row("server starting", (Change.START, Change.UNCHECKED_START), Harm.HIDDEN, to_subject, NEWS_S,
         "network-reference.md#dns"),

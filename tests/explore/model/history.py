@@ -12,7 +12,7 @@ from typing import Final
 
 from tests.explore.model import causes
 from tests.explore.model.causes import Cause, Change, Life, Step
-from tests.explore.model.excuses import Excuse, Harm, Pace, Path, opened_by
+from tests.explore.model.excuses import Excuse, Harm, Pace, Path, hinders_manager, opened_by
 from tests.explore.model.state import (
     ATTACHED,
     DOCKER_CONTAINERS,
@@ -22,6 +22,7 @@ from tests.explore.model.state import (
     Model,
     Network,
     Placement,
+    Setup,
 )
 
 UNDERLAY_MTU: Final = 1500
@@ -30,6 +31,19 @@ _LONGEST_MTU_RISE_S: Final = 960.0
 _BEARABLE_LOAD: Final = 4.0
 _RECONNECT_S: Final = 2.0
 _ANNOUNCED_RESTART_S: Final = 105.0
+_RECONNECTING: Final = (
+    "raft transfer-leader",
+    "root rotate",
+    "node demote",
+    "readdress",
+    "renumber",
+    "clock",
+)
+"""The verbs that can end a session without silencing a node."""
+
+
+def pace_of(setup: Setup, load: float) -> Pace:
+    return Pace(setup.slowness, max(load / _BEARABLE_LOAD - setup.slowness, 0))
 
 
 def process_on(host: str) -> Life:
@@ -62,8 +76,7 @@ class Round:
 
     @property
     def pace(self) -> Pace:
-        slowness = self.model.setup.slowness
-        return Pace(slowness, max(self.load / _BEARABLE_LOAD - slowness, 0))
+        return pace_of(self.model.setup, self.load)
 
     @property
     def model(self) -> Model:
@@ -99,12 +112,19 @@ class Round:
 
     @cached_property
     def excuses(self) -> list[Excuse]:
-        found = [one for each in self.lives.values() for one in causes.of_task(self.steps, each)]
+        launch_s = self.pace.limit_s(causes.LAUNCH_S)
+        found = [one for each in self.lives.values() for one in causes.of_task(self.steps, each, launch_s)]
         found += [one for each in self.down for one in self._consequences(each)]
         return [*opened_by(found, self.applied, self.pace), *self._of_steps, *self.inherited]
 
     def excuses_on(self, harm: Harm, path: Path) -> list[Excuse]:
-        return [each for each in self.excuses if each.covers(path) and each.row.harm & harm]
+        found = (each for each in self.excuses if each.covers(path) and each.row.harm & harm)
+        return [self._until_known(e, path) if e.cause.what is Change.RESTART else e for e in found]
+
+    def _until_known(self, restart: Excuse, path: Path) -> Excuse:
+        """Extend the excuse while a node on the path may know of the task's end, but not of its return."""
+        lags = (e for e in self.excuses_on(Harm.LAG, path) if e.cause.began <= restart.until)
+        return replace(restart, until=max([restart.until, *(each.until for each in lags)]))
 
     def aftermath(self) -> Round:
         """Return the time after `node wait` as a round without steps. That command confirms all starts."""
@@ -174,6 +194,15 @@ class Round:
     def _silences(self, host: str, managers: Iterable[str]) -> list[Cause]:
         paths = [Path(process_on(host), process_on(each)) for each in managers]
         return [e.cause for e in self._of_steps if Harm.SILENCE in e.row.harm and any(map(e.covers, paths))]
+
+    def may_lack_leader(self, worker: str, time: float) -> bool:
+        """Report whether anything in the round can have ended the worker's session by then."""
+        managers = self.model.setup.manager_hosts
+        found = self._silences(worker, managers)
+        for cause in (each.cause for each in self._of_steps):
+            if cause.line.startswith(_RECONNECTING) or (cause.fault and hinders_manager(cause)):
+                found.append(cause)
+        return any(each.began <= time for each in found)
 
     def _is_waited_out(self, cause: Cause) -> bool:
         """Report whether the leader waits for the worker (docs/cluster-reference.md, "Failure detection")."""

@@ -119,7 +119,7 @@ class Judge:
         for path in paths:
             excuses += self._unavoided(path, result)
             # Late news of a start loses nothing beside a sure server.
-            if not has_sure or path.server.alive <= result.finished or self._may_lack_client(path):
+            if not has_sure or path.server.has_stopped_by(result.finished) or self._may_lack_client(path):
                 excuses += self._late_news(path, result)
         return excuses
 
@@ -140,7 +140,7 @@ class Judge:
 
     def _late_news(self, path: Path, result: Result) -> list[Excuse]:
         server = path.server
-        has_changed = server.created > -inf or server.alive <= result.finished
+        has_changed = server.created > -inf or server.has_stopped_by(result.finished)
         return self.open(Harm.LAG, path, result) if has_changed else []
 
     def _unavoided(self, path: Path, result: Result) -> list[Excuse]:

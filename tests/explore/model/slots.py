@@ -44,6 +44,8 @@ class Run:
     volume: str = ""
     sharers: tuple[Run, ...] = ()
     """The processes that had its copy of the volume when it started."""
+    earlier: tuple[Run, ...] = ()
+    """The task's earlier processes, if it has restarted in place."""
 
     @property
     def name(self) -> str:
@@ -96,7 +98,8 @@ class Succession:
             round_ = self.rounds[0]  # a global job's run waits for the end of the drain that stopped it
         if self.old.started < round_.steps[0].began and self.old.task not in round_.alive_before:
             return False
-        return host in round_.model.changes.emptied or round_.may_replace(name, host)
+        changes = round_.model.changes
+        return host in changes.emptied or name in changes.lost_tasks or round_.may_replace(name, host)
 
 
 def _may_be_unfit(model: Model, name: str, host: str) -> bool:
@@ -116,10 +119,10 @@ def specs(round_: Round, run: Run) -> Iterator[tuple[Model, Service]]:
 
 
 def successions(runs: Sequence[Run], rounds: Sequence[Round]) -> Iterator[Succession]:
-    """Yield those whose new run started in the last round."""
+    """Yield those whose new run started in the last round. A restart in place succeeds no task."""
     last: dict[Slot, Run] = {}
     for run in runs:
-        if run.writers and _may_be_outdated(run, rounds):
+        if run.earlier or (run.writers and _may_be_outdated(run, rounds)):
             continue
         if (old := last.get(run.slot)) and run.started >= rounds[-1].steps[0].began:
             first = max(

@@ -294,6 +294,8 @@ class Changes:
     """The services that may lose any task, and the containers that have ended."""
     lost_tasks: Counter[str] = field(default_factory=Counter)
     """The number of tasks that each service loses by scaling down and by crashes."""
+    restarted: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """The failures of each service on each host that the worker had to repair, and that lose no task."""
     drained: set[str] = field(default_factory=set)
     barred: set[tuple[str, str]] = field(default_factory=set)
     """Each service and host that it had to leave for a while, because of a constraint or a missed key."""
@@ -382,10 +384,13 @@ class Model:
     """All volumes that were ever mounted. They outlive services and restores."""
     undecided: set[str] = field(default_factory=set)
     """The services that may wait for `volume choose`."""
+    exhausted: set[str] = field(default_factory=set)
+    """The services with a slot that their restart policy has given up. A plan must remove them."""
 
     @property
     def has_waiting_slots(self) -> bool:
-        return bool(self.undecided or (self.promoted and any(e.is_pinned for e in self.services.values())))
+        awaits_demotion = self.promoted and any(each.is_pinned for each in self.services.values())
+        return bool(self.undecided or self.exhausted or awaits_demotion)
 
     @property
     def outdated(self) -> set[tuple[str, str]]:

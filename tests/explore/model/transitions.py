@@ -24,6 +24,8 @@ class Times(NamedTuple):
     """A time by which no health check had connected to the task."""
     signalled: float = inf
     """A time by which it had its stop signal."""
+    restarted: float = -inf
+    """When its last run began, if it has had several."""
 
 
 class Choices:
@@ -46,11 +48,15 @@ class Choices:
                 yield from (one for each in found for one in each)
 
     def _mistakes(self, task: Life, result: Result) -> Iterator[str]:
-        unchecked, signalled = self._times.get(task.id, Times())
+        unchecked, signalled, restarted = self._times.get(task.id, Times())
+        # Only its own node is sure to have dropped a task between two runs.
+        is_new = restarted == -inf or (
+            restarted < result.sent and self._path(task, result).balancer == task.host
+        )
         name = f"{task.id}@{task.host}"
-        if task.checks_port and result.finished < unchecked:
+        if task.checks_port and is_new and result.finished < unchecked:
             yield f"gets {name} {unchecked - result.finished:.1f} s before its first health check"
-        if signalled < result.sent and signalled + self._withdrawal_s(task, result) < result.sent:
+        if restarted < signalled < result.sent and signalled + self._withdrawal_s(task, result) < result.sent:
             yield f"gets {name} {result.sent - signalled:.1f} s after its stop signal"
         if isinstance(result.target, Route) and self._ignores_locality(task, result):
             yield f"gets {name} instead of a task on its node"

@@ -8,7 +8,7 @@ from tests.explore.model.state import Copies, Model, Service, require
 
 _WHILE_SHARED: Final = (
     *("service create", "service update", "service rm", "job create", "job finish", "job rm"),
-    *("task crash", "wait", "settle", "kill", "start", "power-off", "boot"),
+    *("task crash", "task fail", "wait", "settle", "kill", "start", "power-off", "boot"),
 )
 """The other verbs may expect tasks to move, which a job or reader does only with its volume's writer."""
 
