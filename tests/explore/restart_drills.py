@@ -26,7 +26,7 @@ def fail_in_partition(dice: Dice, model: Model) -> Iterator[str]:
     host = dice.pick(set(model.setup.remote_workers) - set(model.drained))
     others = dice.pick([model.setup.manager_hosts, [each for each in model.setup.hosts if each != host]])
     cut = f"partition {host} {','.join(others)} {dice.pick(['both', 'both', 'inbound', 'outbound'])}"
-    yield from _fail(dice, model, host, [cut], ["heal"])
+    yield from _fail(dice, model, host, [cut], [])  # the cut lasts through the edits that follow a drill
 
 
 def _fail(dice: Dice, model: Model, host: str, outage: Sequence[str], ending: Sequence[str]) -> Iterator[str]:
