@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from tests.explore.actions.action import Dice
-from tests.explore.actions.services import draw_addresses, mount, new_volume
+from tests.explore.actions.services import draw_addresses, draw_mesh_port, mount, new_volume
 from tests.explore.model.state import JOBS, SERVICES, Model
 
 
@@ -65,6 +65,8 @@ def _create(dice: Dice, model: Model, name: str, host: str, policy: str) -> Iter
         f"{single} --stateful {mount(new_volume(model))}",
     )
     shape, words = dice.pick(shapes), f"--check-often --allow-from=* --update-parallelism=0{policy}"
+    if dice.chance(0.7):
+        words += f" --publish={draw_mesh_port(dice, model)}"
     yield from [f"service rm {name}"] * (name in model.services)
     yield f"service create {name} --network=name={network}{shape} {words}"
     yield f"files give {name} f1"
