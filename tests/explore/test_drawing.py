@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from pathlib import Path
 
+import pytest
 from tests.explore import plan as plans
 from tests.explore import workload
 from tests.explore.actions.action import ACTIONS
@@ -49,8 +50,9 @@ def measure(runs):
     return {name: count / runs for name, count in counts.items()}
 
 
+@pytest.mark.extended
 def test_faults_meet_replicated_services_under_traffic():
-    means = measure(3)
+    means = measure(12)  # the means of three runs vary by a tenth
     assert means["faulty rounds"] > 33
     assert means["changes during faults"] > 125
     assert means["failures without a leader"] > 4

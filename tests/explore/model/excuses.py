@@ -214,6 +214,7 @@ _BALANCING: Final = "network-reference.md#load-balancing"
 _DETECTION: Final = "cluster.md#worker-failure-detection"
 _FAILURES: Final = "concepts.md#failures"
 _PROBES: Final = "underlay-reference.md#probes"
+_RESTARTS: Final = "recovery.md#tasks-without-a-leader"
 _WAIT: Final = "cluster-reference.md#node-wait"
 
 # fmt: off
@@ -225,8 +226,8 @@ TABLE: Final = (
         avoided_s=BEFOREHAND),
     Row("server crashed", (Change.CRASH,), _DEAD | Harm.RESET, to_subject, APPLIED, _BALANCING,
         avoided_s=NEWS_S),
-    Row("client restarts", (Change.RESTART,), _OFF_NETWORK, from_subject, NEWS_S, _FAILURES),
-    Row("server restarts", (Change.RESTART,), _DEAD | Harm.RESET, to_subject, NEWS_S, _FAILURES,
+    Row("client restarts", (Change.RESTART,), _OFF_NETWORK, from_subject, NEWS_S, _RESTARTS),
+    Row("server restarts", (Change.RESTART,), _DEAD | Harm.RESET, to_subject, NEWS_S, _RESTARTS,
         avoided_s=NEWS_S),
     Row("name not resolved again", (Change.RESTART,), Harm.LOSS, from_subject_to_outside, APPLIED,
         "policy-reference.md"),

@@ -1,4 +1,4 @@
-"""When a worker without a leader must start a failed task again in place, and when it must not."""
+"""When a worker without a leader must restart a failed task, and when it must not (docs/recovery.md)."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from tests.explore.model.routes import Route
 from tests.explore.model.slots import Run, specs
 from tests.explore.model.state import Endpoint, Kind, Model
 
-DELAY_S: Final = 1.0
-"""The restart delay of all services."""
-SERVES_AGAIN_S: Final = DELAY_S + 5 + causes.LAUNCH_S + 1
-"""From a task's end: its delay, the worker's allowance, its start and its next health check."""
+_LEAST_DELAY_S: Final = 3.0
+SERVES_AGAIN_S: Final = 1 + 5 + causes.LAUNCH_S + 1
+"""From a task's end: its service's delay, the worker's allowance, its start and its next health check."""
 
 
 def is_alone(model: Model, worker: str) -> bool:
@@ -81,6 +80,6 @@ def restart_mistake(round_: Round, run: Run) -> str:
         "after a reboot": any(last.started < each.in_force < run.started for each in outages),
         "more often than it failed": repeats > sum(each <= run.started for each in failures),
         "although its worker had a leader": not round_.may_lack_leader(run.host, run.started),
-        "before its delay": any(each.restarted - each.alive < DELAY_S for each in gaps),
+        "before its delay": any(each.restarted - each.alive < _LEAST_DELAY_S for each in gaps),
     }
     return next((text for text, is_broken in rules.items() if is_broken), "")
