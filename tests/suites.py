@@ -143,7 +143,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("datapath", f"attack hitless kernel kills {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("qemu", _STOCK, "kernel", lab_kernel="qemu"),
             Part("programs", f"engine kv tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
-            Part("extended", f"unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
+            Part("extended", f"explore unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
             Part("fuzz", f"bench chaos fuzz soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}", labs=0, niceness=4),
         ],
         # These two run alone: a lab that is short of CPU time drops packets.
