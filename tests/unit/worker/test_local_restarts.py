@@ -182,18 +182,18 @@ async def test_stateful_task_restarts_only_if_no_leader_can_know_of_its_end(work
 
 
 @pytest.mark.parametrize("is_alive", [False, True])
-async def test_stateful_tasks_end_is_not_sent_into_a_dead_connection(tmp_path, is_alive):
+async def test_end_is_sent_only_on_a_session_that_answers(tmp_path, is_alive):
     answer = asyncio.Event()
     worker = Worker(tmp_path, answer.wait)
     await worker.run_alone(stateful=True)
     await worker.connect()
-    assert not await worker.survives_crash()
+    await worker.end()
     assert worker.reported.state == PREPARING
-    worker.woken.clear()
-    answer.set() if is_alive else worker.restarter.set_alone(True)
-    await worker.woken.wait()
-    await worker.wait(0)
-    await worker.wait(1)
+    if is_alive:
+        worker.woken.clear()
+        answer.set()
+        await worker.woken.wait()
+    await worker.wait(5)
     assert worker.reported.state == (FAILED if is_alive else RUNNING)
 
 

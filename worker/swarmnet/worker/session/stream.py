@@ -165,6 +165,8 @@ class Session:
 
     async def ping(self) -> None:
         """Wait for a round trip on the session's connection, or until a dead one has ended the session."""
+        if not self._connected:
+            return
         if self._channel is not None:
             with suppress(grpc.aio.AioRpcError):
                 check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(

@@ -72,13 +72,8 @@ class History:
             if restarts.allows(spec.restart, end.state, 0, ()):
                 return f"it has used up --restart-max-attempts {spec.restart.max_attempts}"
             return "its --restart-condition does not allow it"
-        if self.was_reported and must_run_once(spec):
+        if self.was_reported and (spec.stateful or spec.addresses):
             return "a manager may know that it ended, and it must never run twice"
         if any(each.id not in blob_ids for each in (*spec.secrets, *spec.configs)):
             return "this worker no longer has its secrets or configs"
         return ""
-
-
-def must_run_once(spec: types.ServiceSpec) -> bool:
-    """Report whether a task does harm beside its replacement, even without shared storage."""
-    return spec.stateful or bool(spec.addresses)

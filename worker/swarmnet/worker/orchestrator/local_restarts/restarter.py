@@ -19,7 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment
-from swarmnet.worker.orchestrator.local_restarts.history import MIN_DELAY_S, History, must_run_once
+from swarmnet.worker.orchestrator.local_restarts.history import MIN_DELAY_S, History
 from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
 from swarmnet.worker.orchestrator.task_spec import has_ended
 
@@ -51,7 +51,7 @@ class Restarter:
         self._not_before: float | None = None
         self._checks: dict[str, asyncio.Task[str]] = {}
         self._withheld: dict[str, float] = {}
-        """When each task whose end is withheld may start; infinite while a check or ping is awaited."""
+        """When each task whose end is withheld may start; infinite while its storage is being examined."""
         self._obstacles: dict[str, str] = {}
         self.due: frozenset[str] = frozenset()
         """The ids of the tasks to start in this pass."""
@@ -93,10 +93,9 @@ class Restarter:
     ) -> None:
         task, earlier = assigned.task, assigned.earlier_attempts
         obstacle = history.obstacle(task, end, earlier=earlier, blob_ids=blobs, boot_time=_boot_time())
-        if not self._is_alone:
-            if not obstacle and must_run_once(task.spec) and not self._is_session_alive(end.task_id):
-                self._withheld[end.task_id] = math.inf
-        elif (found := obstacle or self._shared_storage(task)) is None:
+        if not self._is_alone and (obstacle or history.was_reported or self._is_session_alive(end.task_id)):
+            return
+        if (found := obstacle or self._shared_storage(task)) is None:
             self._withheld[end.task_id] = math.inf
         elif found:
             self._obstacles[end.task_id] = found
@@ -106,7 +105,7 @@ class Restarter:
     def _is_session_alive(self, task_id: str) -> bool:
         """Report whether a manager has answered since a task ended.
 
-        A dead connection looks alive for seconds, and an end that was sent into it rules out a restart.
+        A dead connection looks alive for seconds, and an end that was sent into it may still arrive.
         """
         if self._ping is None:
             return True
@@ -136,6 +135,7 @@ class Restarter:
             self._histories.put(task_id, history := history.restarted(task, end, _boot_time()))
             del self._withheld[task_id]
             self._checks.pop(task_id, None)
+            _cancel_except(self._pings, self._withheld)
             log.warning("restarting task without a leader", task=task_id, count=history.restarts.count)
 
     def restarts_of(self, task_id: str) -> types.LocalRestarts | None:
