@@ -180,3 +180,25 @@ def test_docker_volume_is_reported_and_outlives_its_service(swarm: tuple[Swarm, 
     reason = f"volume rows on node {_HOST} would be empty"
     eventually(lambda: reason in cli.ask("service ps --no-trunc process"), "the job says why it waits")
     cli.ask("service rm process")
+
+
+def test_container_restarts_without_a_manager_after_the_workers_restart(swarm, tmp_path):
+    cli, engine = swarm
+    (tmp_path / "secret").write_text("opensesame")
+    cli.ask(f"secret create word {tmp_path}/secret")
+    cli.ask("network create alone")
+    options = "--network alone --secret word --stateful --mount source=db,target=/db --stop-grace-period 0s"
+    cli.ask(f"service create --name db --restart-delay 0s {options} {IMAGE} httpd -f -p 80 -h /run/secrets")
+    cli.ask("service create --name user --network alone --constraint node.hostname==w1 host sleep inf")
+    (db,), (user,) = cli.running_tasks("db"), cli.running_tasks("user")
+    cli.lab.kill("m1")
+    cli.lab.kill(_HOST, daemon="worker")
+    engine.docker("kill", f"db.1.{db['ID']}")
+    options = ["--advertise-addr", cli.lab.host(_HOST).address, "--docker-host", engine.url]
+    cli.lab.start(_HOST, daemon="worker", options=options)
+    fetch = ["timeout", "3", "busybox", "wget", "-qO-", "http://db/word"]
+    eventually(lambda: cli.as_task(user, fetch).stdout == "opensesame", "the service answers")
+    cli.lab.start("m1")
+    eventually(lambda: "restarted once" in run_cli_on(cli.lab, "m1", "service ps db").err, "it is counted")
+    assert [each["ID"] for each in cli.rows("service ps db")] == [db["ID"]]
+    cli.ask("service rm db user")
