@@ -161,7 +161,8 @@ class Host:
 
     def new_datapath(self) -> Datapath:
         root = self.lab.directory / self.name
-        return Datapath(root / "run", root / "state", offload=self.lab.offload)
+        with self.lab.namespaces.entered(self.name):
+            return Datapath(root / "run", root / "state", offload=self.lab.offload)
 
     def start(self) -> Host:
         self.capability = self.run(self.datapath.start())

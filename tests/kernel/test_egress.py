@@ -246,7 +246,8 @@ def test_egress_subnet_moves_when_a_network_overlaps_it(hosts: tuple[Host, Host,
 def restart(host: Host, egress_subnet: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Restart the host's data path as if the worker had been given this --egress-subnet."""
     directory = host.lab.directory / host.name
-    configured = Datapath(directory / "run", directory / "state", [egress_subnet])
+    with host.lab.namespaces.entered(host.name):
+        configured = Datapath(directory / "run", directory / "state", [egress_subnet])
     monkeypatch.setattr(host, "new_datapath", lambda: configured)
     host.restart()
 
