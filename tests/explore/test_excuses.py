@@ -18,7 +18,7 @@ from tests.explore.model.history import Round, mtu_range
 from tests.explore.model.judge import Judge, Reading, Result, unreported_losses
 from tests.explore.model.names import Reply, all_lookups
 from tests.explore.model.routes import all_routes
-from tests.explore.model.state import OUTSIDE, Endpoint, Kind, Model, Network, Placement, Setup
+from tests.explore.model.state import ATTACHED, OUTSIDE, Endpoint, Kind, Model, Network, Placement, Setup
 
 PORT = "published={},protocol=tcp,target=80,mode={},client-address=default,from=any,host-ip=any"
 OPENING = (
@@ -227,3 +227,32 @@ def test_a_stall_of_the_prober_is_no_timeout(monkeypatch, ticks_s, in_flight):
             now += each
             sender.collect(0)
         assert sender.in_flight == in_flight
+
+
+@pytest.mark.parametrize(
+    ("line", "address", "accepted"),
+    [
+        ("engine stop", "10.0.0.5", [11]),
+        ("docker restart d1 d2", "10.0.0.5", [11]),
+        ("docker restart d1", "10.0.0.5", []),
+        ("docker restart d2 d3", "10.0.0.5", []),
+        ("engine stop", "10.0.0.6", []),
+    ],
+)
+def test_a_name_follows_its_container_when_several_exchange_addresses(line, address, accepted):
+    def placement(run, *octets):
+        containers = (
+            Endpoint(f"d{at}-{run}", f"d{at}", ATTACHED, "w1", {"n1": [f"10.0.0.{octet}"]})
+            for at, octet in enumerate(octets, 1)
+        )
+        return replace(PLACEMENT, endpoints=(CLIENT, *containers))
+
+    model = Model(Setup(3, engine=1))
+    connects = (f"docker connect d{at} n1" for at in (1, 2, 3))
+    for each in ("network create n1 --attachable", "service create sb --network=name=n1", *connects, "check"):
+        model = plans.after(model, each)
+    steps = [Step(0, 0, model), Step(10, 12, plans.after(model, line), line)]
+    round_ = Round(steps, placement("old", 4, 5, 6), placement("new", 5, 4, 6), applied=20)
+    lookup = next(e for e in all_lookups(model, round_.before) if (e.source, e.name) == (CLIENT, "d1.n1"))
+    results = (Result(lookup, at, at + 0.1, Reply([address])) for at in (9, 11))
+    assert [each.sent for each in results if not Judge(round_).rule(each).mistake] == accepted

@@ -9,12 +9,12 @@ from math import inf
 from typing import NamedTuple
 
 from tests.explore.model.access import Verdict
-from tests.explore.model.causes import Life
+from tests.explore.model.causes import Change, Life
 from tests.explore.model.excuses import NEWS_S, Excuse, Harm, Pace, Path
 from tests.explore.model.history import Round, process_on
 from tests.explore.model.names import Answer, Lookup, has_failed
 from tests.explore.model.routes import Route, ToPort
-from tests.explore.model.state import OUTSIDE, OUTSIDE_NAME, Kind
+from tests.explore.model.state import DOCKER_CONTAINERS, OUTSIDE, OUTSIDE_NAME, Kind
 
 
 class Result(NamedTuple):
@@ -186,7 +186,7 @@ class Judge:
         excuses = [one for each in absences.values() for one in each]
         required = expected.difference(*(each.server.addresses for each in holders if absences[each]))
         new = [each for each in paths if each.server.created > -inf]
-        allowed = expected.union(*(each.server.addresses for each in new))
+        allowed = expected.union(*(each.server.addresses for each in new), self._exchanged(lookup, excuses))
         if holders and not required:  # the name may now mean another network or service
             virtual = (
                 self._round.before.virtual_ips.get(e, {}) for e in lookup.owners(self._round.models[0])
@@ -203,6 +203,15 @@ class Judge:
             for path in (e for e in holders if e.server.addresses & listed and self._is_shunned(e, result)):
                 return Ruling(f"{sorted(reply)} still has the dead task on {path.server.host}")
         return Ruling(excuses=excuses)
+
+    def _exchanged(self, lookup: Lookup, absences: Sequence[Excuse]) -> Iterator[str]:
+        """Yield the new addresses of a Docker container that restarted with others (docs/docker.md)."""
+        restarted = self._round.model.changes.replaced.intersection(DOCKER_CONTAINERS)
+        ended = {each.cause.subject for each in absences if each.cause.what is Change.CONTAINER_END}
+        if len(restarted) > 1 and lookup.label in restarted & ended:
+            for container in self._round.after.of(lookup.label):
+                for network in [lookup.scope] if lookup.scope else lookup.source.addresses:
+                    yield from container.addresses.get(network, ())
 
     def _is_unsteady(self, path: Path, result: Result) -> bool:
         return path.server.created > -inf or bool(self.open(Harm.HIDDEN, path, result))
