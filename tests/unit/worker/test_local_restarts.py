@@ -2,9 +2,10 @@
 
 import asyncio
 import shutil
+from dataclasses import replace
 
 import pytest
-from tests.unit.worker.test_worker_agent import TASK, Bench, task
+from tests.unit.worker.test_worker_agent import ENDPOINT, NET, TASK, Bench, assigned, task
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -121,6 +122,21 @@ async def test_end_that_may_not_be_repaired_is_reported(worker, options, end):
     await worker.end(**end)
     assert not await worker.wait(60)
     assert worker.reported.state == end.get("state", FAILED)
+
+
+@pytest.mark.parametrize(("age", "restarts"), [(-1, False), (1, True)])
+async def test_task_stays_down_if_a_newer_task_has_its_address(worker, monkeypatch, age, restarts):
+    worker.assignment, gossip = assigned(task(NET, service_id="s")), worker.bench.gossip
+    monkeypatch.setattr("swarmnet.worker.network.reconciler.number_of", lambda _: 5)
+    await worker.connect()
+    ((own, _),) = gossip.published[NET]
+    worker.restarter.set_alone(True)
+    await worker.end()
+    gossip.remote = (replace(ENDPOINT, ip=own.ip, number=own.number - age),)
+    assert await worker.wait(10) == bool(gossip.published[NET]) == restarts
+    assert ("another node" in worker.agent.own_tasks()[0].task.message) != restarts
+    await worker.connect()
+    assert worker.reported.state == (RUNNING if restarts else FAILED)
 
 
 async def test_task_that_was_told_to_stop_stays_down(worker):
