@@ -42,6 +42,8 @@ def _fail(dice: Dice, model: Model, host: str, outage: Sequence[str], ending: Se
     others = [e for e, service in model.services.items() if e != name and service.restart_limit is None]
     if others and dice.chance(0.5):  # before the worker has noticed the outage
         yield f"task crash {others.pop(dice.randrange(len(others)))} 0"
+    if not ending:  # beyond a cut, the managers may move a fixed address at any time
+        others = [e for e in others if model.services[e].stateful or not model.services[e].fixed]
     if limit != "condition=none":
         yield f"task fail {host} sicken {name}"
     if dice.chance(0.6):

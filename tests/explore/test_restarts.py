@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from tests.explore.model.causes import Gap, Life
-from tests.explore.model.restarts import restart_mistake
+from tests.explore.model.restarts import must_know, restart_mistake
 from tests.explore.model.slots import Run, Slot, forbidden_overlaps, successions
 from tests.explore.model.state import Inapplicable
 from tests.explore.test_excuses import ENDED, FIRST, ON_W1, ON_W2, VIRTUAL, accepts, round_of
@@ -81,3 +81,16 @@ def test_only_a_stateless_task_may_restart_beside_its_replacement(option):
     other = Run("a2", again.slot, "w2", "other node", 14)
     assert forbidden_overlaps(round_, replace(again, beside=(other,))) == [other] * (option == "--stateful")
     assert [each.new for each in successions([*again.earlier, other, again], [round_])] == [other]
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_known"),
+    [
+        ("partition w1 m1,m2,m3 both", True),
+        ("key period 60; check; managers away", True),
+        ("key period 60; check; partition w1 m1,m2,m3 both", False),
+    ],
+)
+def test_peers_learn_of_a_restart_unless_the_gossip_key_may_rotate(lines, is_known):
+    model, task = round_of(f"service create sc --mode=global; {lines}").model, replace(FIRST, owner="sc")
+    assert (must_know(model, "w1", task), must_know(model, "w2", task)) == (True, is_known)

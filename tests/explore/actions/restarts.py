@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action
-from tests.explore.model.restarts import is_alone, must_restart
+from tests.explore.model.restarts import is_alone, may_lose_address, must_restart
 from tests.explore.model.state import Kind, Model, require
 
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ class FailTasks(Action):
         for name in names:
             require(name in (*model.services, *model.running_jobs()) and changes.spares(name))
             require(how == "crash" or model.workloads[name].checks_often)
+            require(not may_lose_address(model, name, host))
             self._expect_failure(model, name, host)
 
     def _expect_failure(self, model: Model, name: str, host: str) -> None:

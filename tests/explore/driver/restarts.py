@@ -17,7 +17,7 @@ from tests.explore.driver.swarm import Swarm
 from tests.explore.invariants.files import wrong_files
 from tests.explore.model.history import pace_of
 from tests.explore.model.names import Lookup, rare_lookups
-from tests.explore.model.restarts import SERVES_AGAIN_S, must_know, must_reach, must_restart
+from tests.explore.model.restarts import SERVES_AGAIN_S, may_lose_address, must_know, must_reach, must_restart
 from tests.explore.model.routes import Flow, Route, all_routes
 from tests.explore.model.slots import Run
 from tests.explore.model.state import Endpoint
@@ -44,6 +44,7 @@ def fail(swarm: Swarm, host: str, names: Sequence[str], *, sicken: bool) -> dict
     lost = [each for each in runs if not must_restart(swarm.model, each.slot.service, host)]
     tasks = {each.id: each for each in swarm.placement.endpoints}
     steady = (each for each in alive if each not in lost and swarm.model.changes.spares(each.slot.service))
+    steady = (e for e in steady if e.host != host or not may_lose_address(swarm.model, e.slot.service, host))
     clients = {each.task for each in steady} | {each.id for each in swarm.placement.hosts}
     targets = {each: _working_targets(swarm, tasks[each.task], clients) for each in runs if each not in lost}
 

@@ -40,11 +40,22 @@ def must_restart(model: Model, name: str, host: str) -> bool:
     return has_attempts and not service.is_job
 
 
+def _may_be_replaced(model: Model, name: str, host: str) -> bool:
+    service = model.workloads[name]
+    may_move = not service.stateful and service.replicas is not None and model.eligible(service) != [host]
+    return may_move and bool(model.serving_manager())
+
+
+def may_lose_address(model: Model, name: str, host: str) -> bool:
+    """Report whether a replacement may take the task's fixed address, which ends the task for good."""
+    return name in model.services and bool(model.services[name].fixed) and _may_be_replaced(model, name, host)
+
+
 def must_know(model: Model, host: str, task: Endpoint) -> bool:
     """Report whether a host must learn at once that the task is back."""
-    service = model.services[task.owner]
-    may_be_replaced = model.serving_manager() and not service.stateful and service.replicas is not None
-    if may_be_replaced and model.eligible(service) != [task.host]:
+    # A scheduled rotation of the gossip key goes on without a worker that is down.
+    may_miss_key = model.serving_manager() and model.key_period_s < Model.key_period_s
+    if may_miss_key or _may_be_replaced(model, task.owner, task.host):
         return host == task.host
     return _runs(model, host, "worker") and not _are_separated(model, host, task.host)
 
