@@ -256,3 +256,14 @@ def test_a_name_follows_its_container_when_several_exchange_addresses(line, addr
     lookup = next(e for e in all_lookups(model, round_.before) if (e.source, e.name) == (CLIENT, "d1.n1"))
     results = (Result(lookup, at, at + 0.1, Reply([address])) for at in (9, 11))
     assert [each.sent for each in results if not Judge(round_).rule(each).mistake] == accepted
+
+
+@pytest.mark.parametrize(("source", "accepted"), [("any", [16]), ("10.133.0.0/28", [])])
+def test_a_port_can_open_before_the_clients_node_has_its_new_egress_rule(source, accepted):
+    publish = f"service update sa --publish-add={PORT.format(8080, 'ingress')}".replace("from=any", "from={}")
+    lines = publish.format("10.133.0.31"), "restart w3 stop", "service update sb --egress-policy=enforce"
+    whole = round_of("; ".join((*lines, "wait 5", publish.format(source))))
+    round_ = Round(whole.steps[2:], PLACEMENT, PLACEMENT, applied=whole.applied)
+    route = next(e for e in all_routes(round_.models[0], PLACEMENT) if (e.source, e.via) == (CLIENT, "w1"))
+    results = (Result(route, at, at + 0.1, "a1 80 10.0.0.2") for at in (12, 16))
+    assert [each.sent for each in results if not Judge(round_).rule(each).mistake] == accepted

@@ -78,7 +78,12 @@ class Judge:
         awaits_tasks = isinstance(route, ToPort) and route.publisher in round_.model.changes.replaced
         if awaits_tasks or Verdict.UNDEFINED in verdicts:
             return set(verdicts)
-        return set(verdicts[round_.confirmed_step(result.sent) :])
+        unconfirmed = slice(round_.confirmed_step(result.sent), len(verdicts))
+        possible = set(verdicts[unconfirmed])
+        is_denied = isinstance(route, ToPort) and possible == {Verdict.DENIED}
+        if is_denied and route.passes_between(round_.models[unconfirmed]):
+            possible.add(Verdict.ALLOWED)
+        return possible
 
     def is_defined(self, result: Result) -> bool:
         """Report whether the route's address and port still mean what they did at the last check."""

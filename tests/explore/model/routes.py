@@ -142,13 +142,22 @@ class ToPort(Route):
     options: Port | None
 
     def verdict(self, model: Model) -> Verdict:
+        return self._departure(model) if (entry := self._entry(model)).passes else entry
+
+    def passes_between(self, models: Sequence[Model]) -> bool:
+        """Report whether it passes while the client's and the port's nodes are in any two of these states."""
+        may_depart = self.source.host != self.via and any(self._departure(each).passes for each in models)
+        return may_depart and any(self._entry(each).passes for each in models)
+
+    def _entry(self, model: Model) -> Verdict:
         publisher, now = model.publisher(PortKey(self.port, self.protocol))
         if now is None or self.options is None:
             return Verdict.DENIED if now == self.options else Verdict.UNDEFINED
         if publisher != self.publisher or replace(now, source=self.options.source) != self.options:
             return Verdict.UNDEFINED
-        if not may_enter(model, publisher, now, self.source, self.via):
-            return Verdict.DENIED
+        return verdict(may_enter(model, publisher, now, self.source, self.via))
+
+    def _departure(self, model: Model) -> Verdict:
         return may_leave(model, self.source, self.address, self.port, self.protocol)
 
     def target_port(self) -> int:
