@@ -24,7 +24,7 @@ class Worker:
     """An agent whose passes the test runs, on the test's clock."""
 
     def __init__(self, folder, ping=None):
-        self.ping = ping
+        self.ping, self.lag_s = ping, 0
         self.bench, self.folder, self.now = Bench(folder / "endpoints.json"), folder / "histories", 1e9
         self.tasks, self.woken = self.bench.tasks, asyncio.Event()
         self.tasks.has_exited = lambda _: False
@@ -33,7 +33,13 @@ class Worker:
 
     def _start_process(self):
         self.reported = None
-        self.restarter = Restarter(HistoryFiles(self.folder), self._find_shared, self.woken.set, self.ping)
+        self.restarter = Restarter(
+            HistoryFiles(self.folder),
+            self._find_shared,
+            self.woken.set,
+            self.ping,
+            lambda _: self.now - self.lag_s,
+        )
         tasks = TaskReconciler(self.tasks, lambda: None, self.restarter)
         self.agent = Agent(self.bench.network, tasks, lambda all_, _: setattr(self, "reported", all_[TASK]))
 
@@ -147,9 +153,20 @@ async def test_task_that_was_told_to_stop_stays_down(worker):
     assert worker.agent.own_tasks()[0].task.message == "boom"
 
 
+@pytest.mark.parametrize(("has_session", "wait_s"), [(False, 1), (True, 3)])
+async def test_delay_counts_from_the_end_but_a_leader_gets_time_to_answer(tmp_path, has_session, wait_s):
+    worker = Worker(tmp_path, asyncio.Event().wait)
+    await worker.run_alone()
+    if has_session:
+        await worker.connect()
+    worker.lag_s = 4
+    await worker.end()
+    assert worker.restarter.next_deadline(worker.now) == worker.now + wait_s
+
+
 async def test_slow_pass_does_not_shorten_the_delay(worker):
     crashed_at = asyncio.get_running_loop().time()
-    worker.now = crashed_at - 4
+    worker.now, worker.lag_s = crashed_at - 4, -5
     await worker.run_alone()
     await worker.end()
     assert worker.restarter.next_deadline(worker.now) >= crashed_at + 5

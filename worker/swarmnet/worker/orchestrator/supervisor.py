@@ -84,6 +84,7 @@ class Run:
     """The spec, dropped after the start so that its secrets do not stay in memory."""
     earlier: TaskStatus | None = None
     """The end of the previous run. The next worker process must find it until this run has started."""
+    state_since: float = 0.0
     jobs: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
     """The lock that keeps the changes to the task's records in order."""
@@ -94,6 +95,8 @@ class Run:
         if (status := self.life.status) != before.status:
             state = types.TaskState.Name(status.state)
             log.info("task changed", task=self.task_id, state=state, message=status.message)
+        if status.state != before.status.state:
+            self.state_since = asyncio.get_running_loop().time()
         if self.life != before:
             self.changed(self, before)
 
@@ -114,6 +117,10 @@ class Supervisor:
     def statuses(self) -> Mapping[str, TaskStatus]:
         """Return the status of every task that has not been forgotten, by task id."""
         return {id_: run.life.status for id_, run in self._runs.items()}
+
+    def state_since(self, task_id: str) -> float:
+        """Return the event loop's time at which a task was seen to start running, or to end."""
+        return self._runs[task_id].state_since
 
     def is_alive(self, task_id: str) -> bool:
         return task_id in self._runs and self._runs[task_id].life.phase is not Phase.ENDED

@@ -33,7 +33,8 @@ class Restarter:
     """Decides which ends are withheld from the managers, and when those tasks start again.
 
     `find_shared` describes a task's shared storage, if any. `wake` requests a reconciliation pass. `ping`
-    returns once the session has proved to be alive.
+    returns once the session has proved to be alive. `state_since` dates a task's state, which a slow pass
+    sees late.
     """
 
     def __init__(
@@ -42,8 +43,10 @@ class Restarter:
         find_shared: Callable[[types.Task], Coroutine[Any, Any, str]],
         wake: Callable[[], None],
         ping: Callable[[], Coroutine[Any, Any, None]] | None = None,
+        state_since: Callable[[str], float] = lambda task_id: math.inf,
     ) -> None:
-        self._ping = ping
+        self._ping, self._state_since = ping, state_since
+        self._pinged_at: dict[str, float] = {}
         self._pings: dict[str, asyncio.Task[None]] = {}
         self._histories, self._find_shared, self._wake = histories, find_shared, wake
         self._is_alone = False
@@ -76,7 +79,8 @@ class Restarter:
                 continue
             saved = self._histories.get(task_id)
             # Without a history, an earlier worker may have reported the end.
-            history = (saved or History(was_reported=not _is_running(status))).observe(status, now)
+            history = saved or History(was_reported=not _is_running(status))
+            history = history.observe(status, min(now, self._state_since(task_id)))
             if has_ended(status):
                 if assigned.should_run and assignment.may_restart:
                     self._review_end(assigned, status, history, assignment.blobs)
@@ -86,6 +90,12 @@ class Restarter:
                 self._histories.put(task_id, history)
         _cancel_except(self._checks, self._withheld.keys() | self._obstacles.keys())
         _cancel_except(self._pings, self._withheld)
+        self._pinged_at = {id_: self._pinged_at.get(id_, now) for id_ in self._pings}
+        for (
+            task_id,
+            pinged_at,
+        ) in self._pinged_at.items():  # however old the end, a leader gets time to answer
+            self._withheld[task_id] = max(self._withheld[task_id], pinged_at + MIN_DELAY_S)
         self.due = frozenset(id_ for id_, due_at in self._withheld.items() if now >= due_at)
 
     def _review_end(
