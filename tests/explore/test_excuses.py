@@ -15,7 +15,7 @@ from tests.explore.model import shares
 from tests.explore.model.causes import Change, Life, Step
 from tests.explore.model.excuses import TABLE, Pace
 from tests.explore.model.history import Round, mtu_range
-from tests.explore.model.judge import Judge, Reading, Result, unreported_losses
+from tests.explore.model.judge import Judge, Reading, Result, is_informed, unreported_losses
 from tests.explore.model.names import Reply, all_lookups
 from tests.explore.model.routes import all_routes
 from tests.explore.model.state import ATTACHED, OUTSIDE, Endpoint, Kind, Model, Network, Placement, Setup
@@ -209,6 +209,12 @@ def test_a_second_dip_only_doubles_the_wait_for_the_mtu():
 def test_status_must_show_a_loss_that_lasts(read_at, is_green, reply, found):
     rulings = [connect(round_of(CUT), ON_W1, at, reply) for at in (15, 45)]
     assert len(list(unreported_losses(rulings, [Reading(read_at, read_at + 1, is_green)], Pace()))) == found
+
+
+@pytest.mark.parametrize(("other", "judged"), [("m2", [45]), ("w1", [31, 45])])
+def test_managers_that_regain_their_quorum_need_a_heartbeat_to_miss_a_worker(other, judged):
+    round_ = round_of(f"power-off m1; power-off {other}; wait 20; boot m1")
+    assert [at for at in (31, 45) if is_informed(Reading(at, at + 1, True), round_)] == judged
 
 
 def test_the_share_counts_answered_probes_inside_an_excuse_too():

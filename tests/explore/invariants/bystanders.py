@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.excuses import NEWS_S, Harm, Path
 from tests.explore.model.history import process_on
-from tests.explore.model.judge import unreported_losses
+from tests.explore.model.judge import is_informed, unreported_losses
 from tests.explore.model.names import Lookup
 from tests.explore.model.routes import Route
 
@@ -41,7 +41,8 @@ def lasting_losses_show_in_status(evidence: Evidence) -> Iterator[str]:
     readings = [each for each in evidence.watcher.readings if each.asked > evidence.round.steps[0].began]
     evidence.counts.update(f"status {'green' if e.is_green else 'red'} during faults" for e in readings)
     rulings = [(probe.result(), ruling) for probe, ruling in evidence.rulings().items()]
-    return unreported_losses(rulings, readings, evidence.round.pace)
+    informed = [each for each in readings if is_informed(each, evidence.round)]
+    return unreported_losses(rulings, informed, evidence.round.pace)
 
 
 def ended_endpoints_stay_gone(evidence: Evidence) -> Iterator[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
+from itertools import pairwise
 from math import inf
 from typing import NamedTuple
 
@@ -230,6 +231,19 @@ class Judge:
             and result.finished < each.cause.ending
             for each in self.open(Harm.LOSS, path, result)
         )
+
+
+def is_informed(reading: Reading, round_: Round) -> bool:
+    """Report whether managers that were away have had the heartbeat that they need to miss a worker.
+
+    See docs/cluster-reference.md#failure-detection.
+    """
+    wait_s = round_.pace.limit_s(round_.model.setup.heartbeat_s + NEWS_S)
+    return not any(
+        step.began <= reading.answered and reading.asked < step.performed + wait_s
+        for before, step in pairwise(round_.steps)
+        if step.model.serving_manager() and not before.model.serving_manager()
+    )
 
 
 def unreported_losses(
