@@ -273,3 +273,13 @@ def test_a_port_can_open_before_the_clients_node_has_its_new_egress_rule(source,
     route = next(e for e in all_routes(round_.models[0], PLACEMENT) if (e.source, e.via) == (CLIENT, "w1"))
     results = (Result(route, at, at + 0.1, "a1 80 10.0.0.2") for at in (12, 16))
     assert [each.sent for each in results if not Judge(round_).rule(each).mistake] == accepted
+
+
+@pytest.mark.parametrize(("name", "accepted"), [("d1", [26]), ("b1", [])])
+def test_docker_answers_its_container_once_the_worker_has_stayed_away(name, accepted):
+    round_ = round_of("restart w3 stop; wait 30; start w3 worker")
+    lookup = next(e for e in all_lookups(round_.model, PLACEMENT) if (e.source, e.name) == (CLIENT, "sa.n1"))
+    lookup, denial = replace(lookup, source=replace(CLIENT, name=name)), Reply()
+    denial.code = "NXDOMAIN"
+    results = (Result(lookup, at, at + 0.1, denial) for at in (20, 26, 50))
+    assert [each.sent for each in results if not Judge(round_).rule(each).mistake] == accepted

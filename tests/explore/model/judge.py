@@ -17,6 +17,8 @@ from tests.explore.model.names import Answer, Lookup, has_failed
 from tests.explore.model.routes import Route, ToPort
 from tests.explore.model.state import DOCKER_CONTAINERS, OUTSIDE, OUTSIDE_NAME, Kind
 
+_CAPTURED_S = 15.0
+
 
 class Result(NamedTuple):
     target: Route | Lookup
@@ -165,6 +167,8 @@ class Judge:
             return self._unconfirmed(result)
         if cut_off := self.open(Harm.HIDDEN, Path(client, process_on(client.host)), result):
             return Ruling(excuses=cut_off)
+        if not reply and (returned := self._returned_to_docker(client, result)):
+            return Ruling(excuses=returned)
         paths = [
             Path(client, server, overlay=lookup.overlay)
             for owner in lookup.owners(round_.models[0])
@@ -180,6 +184,13 @@ class Judge:
             excuses = self.open(Harm.DNS_WAITS if result.timed_out else Harm.DNS_FAILS, resolver, result)
             return Ruling("" if excuses else lookup.mistake(round_.model, reply), excuses)
         return Ruling(ruling.mistake, [*self.open(Harm.DNS_WAITS, resolver, result), *ruling.excuses])
+
+    def _returned_to_docker(self, client: Life, result: Result) -> list[Excuse]:
+        """Return the absences of a worker after which Docker's server answers (docs/runtime-dns.md)."""
+        if result.target.source.name not in DOCKER_CONTAINERS:
+            return []
+        waits = self.open(Harm.DNS_WAITS, Path(client, process_on(client.host)), result)
+        return [each for each in waits if each.cause.began + _CAPTURED_S <= result.finished]
 
     def _answer(self, expected: Answer, paths: Sequence[Path], result: Result) -> Ruling:
         """Compare a reply with an answer that was right at the last check."""
