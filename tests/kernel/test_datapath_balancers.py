@@ -21,7 +21,7 @@ from tests.waiting import eventually
 
 from swarmnet.core.abilities import Ability
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
+from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, RetiredBackend, VirtualIp
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.abilities import back_end_of, probe_network
@@ -408,6 +408,67 @@ def test_conntrack_is_scanned_only_for_tasks_with_udp_flows(
     task.close()
 
 
+def retire(task, virtual, backend, *, is_abrupt=True):
+    retired = RetiredBackend(
+        "net", frozenset({backend}), frozenset({virtual}), is_published=False, is_abrupt=is_abrupt
+    )
+    task.balancers.reset_connections("t-1", [retired])
+
+
+def sweep(task):
+    task.balancers.delete_dead_connections(Desired("node", 1, "192.0.2.1", (), ()))
+
+
+@pytest.mark.parametrize("case", ["replaced", "last backend", "restarted worker", "orderly"])
+def test_connection_is_reset_only_once_its_backend_is_retired(task, version, case):
+    virtual, old, new, other = ((each, to_ipv6(each))[version == 6] for each in (WEB, *TASKS))
+    task.put(VirtualIp(virtual, (old,)))
+    with (
+        task.inside(lambda: socket.create_server((old, 80), family=family_of(old))) as server,
+        task.connected(virtual) as client,
+        server.accept()[0] as accepted,
+    ):
+        accepted.settimeout(TIMEOUT_S)
+        if case == "restarted worker":
+            task.balancers = task.new_balancers()
+        task.put(VirtualIp(virtual, () if case == "last backend" else (new,)))
+        retire(task, virtual, other)
+        if case != "orderly":
+            sweep(task)
+        client.sendall(b"kept")
+        assert accepted.recv(100) == b"kept"
+        retire(task, virtual, old, is_abrupt=case != "orderly")
+        if case == "orderly":
+            sweep(task)
+        client.sendall(b"lost")
+        with pytest.raises(ConnectionResetError):
+            client.recv(100)
+
+
+def test_retirement_spares_the_next_holder_of_the_address(task, server):
+    task.put(VirtualIp(WEB, TASKS[:1]))
+    task.put(VirtualIp(WEB, ()))
+    retire(task, WEB, TASKS[0], is_abrupt=False)
+    task.put(VirtualIp(WEB, TASKS[:1]))
+    with task.connected() as client, server.accept()[0] as accepted:
+        accepted.settimeout(TIMEOUT_S)
+        task.put(VirtualIp(WEB, ()))
+        sweep(task)
+        client.sendall(b"kept")
+        assert accepted.recv(100) == b"kept"
+
+
+def test_retirement_scans_conntrack_only_for_clients_of_an_abrupt_end(task, server, monkeypatch):
+    scans = []
+    monkeypatch.setattr(balancers, "delete_tcp_connections", lambda _, gone, __: scans.append(gone))
+    task.put(VirtualIp(WEB, TASKS))
+    with task.connected():
+        retire(task, WEB, TASKS[0], is_abrupt=False)
+        retire(task, DB, TASKS[1])
+        retire(task, WEB, TASKS[2])
+    assert scans == [{TASKS[2]}]
+
+
 def test_conntrack_scans_are_postponed_and_sandboxes_take_turns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -415,7 +476,7 @@ def test_conntrack_scans_are_postponed_and_sandboxes_take_turns(
     task.namespaces.create("t-2")
     monkeypatch.setattr(balancers, "MAX_SWEPT_SANDBOXES", 1)
     monkeypatch.setattr(balancers, "delete_udp_flows", lambda *_, **__: scans.append("udp"))
-    monkeypatch.setattr(balancers, "delete_tcp_connections", lambda _, gone: scans.append(gone))
+    monkeypatch.setattr(balancers, "delete_tcp_connections", lambda _, gone, __: scans.append(gone))
     try:
         for backend, swept in zip(TASKS, ([], [{TASKS[0]}], [set(TASKS[:2])]), strict=True):
             scans.clear()

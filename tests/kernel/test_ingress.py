@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from typing import NamedTuple
 
 import pytest
@@ -16,7 +17,7 @@ from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, silent, t
 from tests.kernel.test_published_ports import SUBNET_V6, add_ipv6
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
+from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, RetiredBackend
 from swarmnet.core.network.datapath.desired import Desired, network_name
 from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
@@ -391,3 +392,25 @@ def test_open_connection_outlasts_the_absence_of_its_backend(swarm: Swarm) -> No
         client.sendall(b"x")
         accepted.settimeout(TIMEOUT_S)
         assert accepted.recv(1) == b"x"
+
+
+def test_open_connection_to_a_retired_backend_is_reset(swarm: Swarm) -> None:
+    two, state = swarm.two, wanted(swarm, swarm.two)
+    mesh, *tasks = state.sandboxes
+    shop = addresses(swarm.one, SHOP)
+    retired = RetiredBackend(NETWORK, frozenset(shop), frozenset(), is_published=True, is_abrupt=True)
+    add_ipv6(swarm.client)
+    fronts = (two.address, add_ipv6(two))[: 1 + swarm.translates_ipv6]
+    for (front, backend), remaining in product(zip(fronts, shop, strict=False), (addresses(two, SHOP), ())):
+        two.apply(state)
+        with (
+            bound(swarm.one, SHOP, backend, TASK_PORT, socket.SOCK_STREAM) as server,
+            swarm.client.here(partial(socket.create_connection, (front, PUBLISHED), TIMEOUT_S)) as client,
+            server.accept()[0],
+        ):
+            port = MeshPort("tcp", PUBLISHED, TASK_PORT, remaining)
+            two.apply(replace(state, sandboxes=(replace(mesh, ports=(port,)), *tasks)))
+            two.run(two.datapath.reset_connections([retired]))
+            client.sendall(b"x")
+            with pytest.raises(ConnectionResetError):
+                client.recv(1)

@@ -19,6 +19,7 @@ from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.balancing import MeshPort
 from swarmnet.core.network.datapath.desired import Desired
@@ -28,10 +29,12 @@ from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.worker import agent as agent_module
 from swarmnet.worker.agent import Agent
+from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network import reconciler as network_module
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.keys.scopes import key_report
 from swarmnet.worker.network.reconciler import NetworkReconciler
+from swarmnet.worker.network.remote_endpoints import RESET_DELAY_S
 from swarmnet.worker.network.report import NetworkReport, Report
 from swarmnet.worker.orchestrator import reconciler as tasks_module
 from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
@@ -53,6 +56,7 @@ class Kernel:
         self.disconnected: frozenset[str] = frozenset()
         self.broken: OSError | None = None
         self.repair_count = 0
+        self.reset = []
         self.repairs: dict[str, str] = {}
         self.conflicts = ""
         self.rollback = 0
@@ -63,6 +67,9 @@ class Kernel:
     async def postponing_deletions(self) -> AsyncIterator[None]:
         yield
         self.delete_flows()
+
+    async def reset_connections(self, backends) -> None:
+        self.reset += backends
 
     def delete_flows(self) -> None:
         pass
@@ -1056,3 +1063,19 @@ async def test_error_names_each_failing_network(tmp_path: Path) -> None:
         assigned.networks.add(network=types.Network(meta=types.Meta(id=id_), name=f"net-{id_}"))
     bench.agent.assign(assigned)
     assert await bench.agent.reconcile(1) == "network net-a: too wide. Lower it; network net-b: no room"
+
+
+@pytest.mark.parametrize("case", ["retired", "shut out", "older cluster"])
+async def test_connections_are_reset_when_a_peer_leaves_unless_it_may_be_shut_out(tmp_path, case):
+    bench, message, now = Bench(tmp_path / "endpoints.json"), assigned(task(NET)), 1
+    message.cluster_version = Feature.CONNECTION_RESETS.since - (case == "older cluster")
+    bench.gossip.remote = (ENDPOINT,)
+    await bench.network.reconcile(split_assignment(message)[0], (), now)
+    bench.gossip.remote = bench.gossip.alive = ()
+    message.networks[0].ClearField("peers")
+    message.networks[0].shut_out.extend([PEER] * (case == "shut out"))
+    await bench.network.reconcile(split_assignment(message)[0], (), now)
+    assert (bench.network.next_deadline(now) == now + RESET_DELAY_S) == (case != "shut out")
+    await bench.network.reconcile(split_assignment(message)[0], (), now + RESET_DELAY_S)
+    await bench.network.close()
+    assert [each.addresses for each in bench.kernel.reset] == [{str(ENDPOINT.ip)}] * (case == "retired")

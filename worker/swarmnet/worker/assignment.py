@@ -116,6 +116,7 @@ def split_assignment(
         mtu_exempt=_mtu_exempt(assignment),
         vxlan_port=assignment.data_path_port or PLAIN_VXLAN_PORT,
         binds_plain=assignment.cluster_version >= Feature.BOUND_PLAIN.since,
+        resets_connections=assignment.cluster_version >= Feature.CONNECTION_RESETS.since,
         has_steps=assignment.cluster_version >= Feature.NETWORK_STEPS.since,
     )
     tasks = TaskAssignment(
@@ -190,7 +191,9 @@ def _network(assigned: dispatcher.AssignedNetwork, services: _Services) -> Assig
         for each in assigned.peers
         if each.HasField("kept")
     }
-    return AssignedNetwork(assigned.network, tuple(peers), services.groups, policy, kept)
+    return AssignedNetwork(
+        assigned.network, tuple(peers), services.groups, policy, kept, frozenset(assigned.shut_out)
+    )
 
 
 def _group(service: dispatcher.NetworkService) -> EndpointGroup:

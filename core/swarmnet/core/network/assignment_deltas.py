@@ -104,7 +104,9 @@ class _Network:
         for service in change.services:
             alone = dispatcher.AssignedNetwork(encoded_services=[service.SerializeToString()])
             self._services[service.id] = alone.SerializeToString()
-        head = dispatcher.AssignedNetwork(network=change.network).SerializeToString()
+        head = dispatcher.AssignedNetwork(
+            network=change.network, shut_out=change.shut_out
+        ).SerializeToString()
         peers = [each.encoded for each in sorted(self._peers.values())]
         self.encoded = b"".join([head, *peers, *self._services.values()])
 

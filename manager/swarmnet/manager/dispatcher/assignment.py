@@ -400,7 +400,9 @@ class Assignments:
             )
             for id_, node in nodes.items()
         }
-        return NetworkView(network, peers, self._names.on(network_id), self._names.leaving(network_id, marks))
+        shut_out = set(self._state.get_index(EndpointIndex).nodes_on(network_id)) - nodes.keys()
+        services, leaving = self._names.on(network_id), self._names.leaving(network_id, marks)
+        return NetworkView(network, peers, services, leaving, tuple(sorted(shut_out)))
 
     def _kept(self, network_id: str, node: types.Node) -> dispatcher.KeptEndpoints | None:
         if node.state != types.NODE_STATE_DOWN:

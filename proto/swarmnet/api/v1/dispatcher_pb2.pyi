@@ -1583,6 +1583,7 @@ class AssignedNetwork(_message.Message):
     REMOVED_PEERS_FIELD_NUMBER: _builtins.int
     REMOVED_SERVICES_FIELD_NUMBER: _builtins.int
     ENCODED_SERVICES_FIELD_NUMBER: _builtins.int
+    SHUT_OUT_FIELD_NUMBER: _builtins.int
     unchanged: _builtins.bool
     """same as in this session's previous assignment; only the network's id is set"""
     delta: _builtins.bool
@@ -1609,6 +1610,10 @@ class AssignedNetwork(_message.Message):
     def encoded_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Never sent. A worker keeps `services` here, each encoded, because bytes are much cheaper to copy and compare."""
 
+    @_builtins.property
+    def shut_out(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of the nodes that have endpoints here but are no peers for now, such as unconfirmed ones. Since 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -1620,10 +1625,11 @@ class AssignedNetwork(_message.Message):
         removed_peers: _abc.Iterable[_builtins.str] | None = ...,
         removed_services: _abc.Iterable[_builtins.str] | None = ...,
         encoded_services: _abc.Iterable[_builtins.bytes] | None = ...,
+        shut_out: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["network", b"network"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "encoded_services", b"encoded_services", "network", b"network", "peers", b"peers", "removed_peers", b"removed_peers", "removed_services", b"removed_services", "services", b"services", "unchanged", b"unchanged"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "encoded_services", b"encoded_services", "network", b"network", "peers", b"peers", "removed_peers", b"removed_peers", "removed_services", b"removed_services", "services", b"services", "shut_out", b"shut_out", "unchanged", b"unchanged"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

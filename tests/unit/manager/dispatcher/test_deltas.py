@@ -184,3 +184,14 @@ def test_merged_deltas_equal_the_whole_assignment(seed: int) -> None:
                 swarm.change(types.Node, f"node-w{rng.randint(1, 3)}", fenced=rng.random() < 0.3)
         if rng.random() < 0.5:
             swarm.receive()
+
+
+def test_unconfirmed_node_is_listed_as_shut_out_while_it_has_an_endpoint() -> None:
+    swarm = Swarm()
+    swarm.service(1, networks=ON)
+    _, task = swarm.start(1, 1), swarm.start(1, 2)
+    for unconfirmed in False, True, False, True:
+        swarm.change(types.Node, "node-w2", unconfirmed=unconfirmed)
+        assert swarm.receive().networks[0].shut_out == ["node-w2"] * unconfirmed
+    swarm.change(types.Task, task, state=types.TASK_STATE_ORPHANED)
+    assert swarm.receive().networks[0].shut_out == []

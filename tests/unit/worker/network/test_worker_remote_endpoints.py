@@ -11,6 +11,7 @@ import pytest
 from swarmnet.core.network.endpoints import Endpoint, KeptEndpoints, mac_of
 from swarmnet.worker.network.remote_endpoints import (
     LINGER_S,
+    RESET_DELAY_S,
     EndpointsFile,
     RemoteEndpoints,
     Saved,
@@ -126,6 +127,45 @@ def test_down_nodes_retired_endpoint_is_dropped_and_stays_so_when_it_returns(gos
     assert remote.update(NET, *heard, 3) == (ONE,)
     assert remote.update(NET, stale, BOTH, BOTH, 4) == (ONE,)
     assert remote.update(NET, (ONE,), BOTH, BOTH, 5) == (ONE,)
+
+
+NOBODY = frozenset()
+
+
+def gone_after(remote, start=10, *, listed=(), peers=BOTH, complete=NOBODY, shut_out=NOBODY, **more):
+    """Hold a state for the delay, and return whether each endpoint that is gone ended abruptly."""
+    for now in start, start + RESET_DELAY_S:
+        remote.update(NET, listed, peers, complete, now, **more)
+        gone = remote.take_gone(NET, peers | shut_out, complete, now)
+        assert now > start or not gone
+    return {each.endpoint.id: each.is_abrupt for each in gone}
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+@pytest.mark.parametrize("evidence", [{"complete": BOTH}, {"kept": KEPT}, {"peers": NOBODY}])
+def test_missing_endpoint_is_gone_only_on_evidence(evidence, restarted):
+    remote = RemoteEndpoints([RETIRED] if restarted else [])
+    assert not gone_after(remote, listed=() if restarted else (RETIRED,))
+    assert not gone_after(remote, 100), "silent"
+    assert not gone_after(remote, 200, kept={HERE: KeptEndpoints(frozenset({RETIRED.id}), 7)}), "unreachable"
+    assert not gone_after(remote, 300, peers=NOBODY, shut_out=BOTH)
+    assert not gone_after(remote, 400), "back, but not heard yet"
+    assert gone_after(remote, 500, **evidence) == {RETIRED.id: True}
+    assert not gone_after(remote, 600, **evidence)
+
+
+def test_draining_endpoint_is_kept_and_ends_in_order():
+    remote = RemoteEndpoints([ONE])
+    assert not gone_after(remote, listed=(replace(ONE, serving=False),), complete=BOTH)
+    assert gone_after(remote, 100, complete=BOTH) == {ONE.id: False}
+
+
+@pytest.mark.parametrize("where", ["listed", "local"])
+def test_address_that_is_in_use_again_is_not_reset(where):
+    remote = RemoteEndpoints([ONE])
+    remote.take_gone(NET, BOTH, BOTH, 9)
+    assert remote.next_reset() == 9 + RESET_DELAY_S
+    assert not gone_after(remote, complete=BOTH, **{where: (replace(ONE, id="next", number=9),)})
 
 
 def test_restarted_worker_drops_a_saved_endpoint_that_was_retired():

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from swarmnet.core.differences import Index
 from swarmnet.core.ids import service_mark
-from swarmnet.core.network.datapath.balancing import MeshPort, VirtualIp, keep_positions
+from swarmnet.core.network.datapath.balancing import MeshPort, RetiredBackend, VirtualIp, keep_positions
 from swarmnet.core.network.dns_names import EndpointGroup, Zone, select_backends
 from swarmnet.core.network.endpoints import Endpoint, with_ipv6
 from swarmnet.core.network.enforcement.rules import NetworkPolicy, PeerMarks, changed_marks
@@ -113,6 +113,16 @@ class NetworkGroups:
         """Report whether a group has an endpoint that accepts new connections."""
         preferred, others, _ = self._endpoints(mark)
         return any(each.serving for each in chain(preferred, others))
+
+    def as_retired(self, endpoint: Endpoint, *, is_abrupt: bool) -> RetiredBackend:
+        """Return the addresses of an endpoint that is gone, with its group's frontends."""
+        return RetiredBackend(
+            endpoint.network_id,
+            frozenset(str(each.ip) for each in with_ipv6([endpoint], self._subnets)),
+            frozenset(each.address for each in self._virtuals.get(_mark(endpoint), ())),
+            is_published=bool(self._ports.get(_mark(endpoint))),
+            is_abrupt=is_abrupt,
+        )
 
     def _group(self, mark: str) -> EndpointGroup | None:
         return next(iter(self._groups[mark]), None)

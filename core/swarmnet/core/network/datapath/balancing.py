@@ -151,6 +151,17 @@ def keep_positions(before: Sequence[str], targets: Collection[str]) -> tuple[str
     return tuple(kept.get(position) or next(others) for position in range(len(wanted)))
 
 
+class RetiredBackend(NamedTuple):
+    """The addresses of a backend that is known to be gone, and the frontends that led to it."""
+
+    network_id: str
+    addresses: frozenset[str]
+    virtuals: frozenset[str]
+    is_published: bool
+    is_abrupt: bool
+    """False if it was seen to stop in order, so that its host has most likely closed its connections."""
+
+
 class Flow(NamedTuple):
     """A UDP conntrack entry: sent to `destination`:`number`, answered from `reply_source`:`target`.
 
