@@ -114,16 +114,18 @@ class Scene:
         for each in (GATEWAY, GATEWAY_V6):
             self.serve("w1", (each, 53), {"db.": LOCAL}, tcp_port)
 
-    def ask(self, name: str, server: str, *, tcp: bool = False, timeout_s: float = TIMEOUT_S) -> object:
+    def ask(
+        self, name: str, server: str, *, tcp: bool = False, timeout_s: float = TIMEOUT_S, port: int = 0
+    ) -> object:
         with self.namespaces.entered("container"):
             send = dns.query.tcp if tcp else dns.query.udp
-            return outcome_of(send(dns.message.make_query(name, "A"), server, timeout_s))
+            return outcome_of(send(dns.message.make_query(name, "A"), server, timeout_s, source_port=port))
 
-    def wait_for(self, name: str, server: str, outcome: object) -> None:
+    def wait_for(self, name: str, server: str, outcome: object, port: int = 0) -> None:
         deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             with suppress(dns.exception.Timeout):
-                if self.ask(name, server, timeout_s=0.2) == outcome:
+                if self.ask(name, server, timeout_s=0.2, port=port) == outcome:
                     return
         pytest.fail(f"{server} does not answer {name} with {outcome}")
 
@@ -195,7 +197,9 @@ def test_docker_takes_over_from_a_stopped_worker(scene: Scene, monkeypatch: pyte
         scene.attach()
     scene.host.run(scene.resolvers.close())
     scene.wait_for("db", RESOLVER_ADDRESS, LOCAL)
+    assert scene.ask("web", RESOLVER_ADDRESS, port=20000) != SWARM
     scene.host.run(scene.resolvers.resume())
+    scene.wait_for("web", RESOLVER_ADDRESS, SWARM, port=20000)
     assert scene.answers(RESOLVER_ADDRESS) == [SWARM, LOCAL, NXDOMAIN]
     scene.host.run(scene.resolvers.close())
     with pytest.raises(dns.exception.Timeout):  # during a restart, no swarm name is denied

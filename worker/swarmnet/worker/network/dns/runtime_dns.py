@@ -24,6 +24,7 @@ from typing import Final, TypeAlias
 import structlog
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
+from swarmnet.core.network.datapath.balancing import Flow
 from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
 from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.firewall import dns_capture
@@ -33,7 +34,9 @@ from swarmnet.worker.network.dns.poller import Poller
 from swarmnet.worker.network.firewall.namespace_tables import FixedTable, Ruleset
 from swarmnet.worker.network.nat import dns_redirect
 from swarmnet.worker.network.netlink import rtnetlink as rt
-from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
+from swarmnet.worker.network.netlink.closing import close_later
+from swarmnet.worker.network.netlink.conntrack import delete_udp_flows
+from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, NETLINK_ROUTE, Netlink, family_of
 
 log = structlog.get_logger()
 
@@ -42,6 +45,8 @@ Capture: TypeAlias = Callable[[str, Captured], None]
 _ROUTE_EVENTS: Final = 0x40 | 0x400
 """RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE. An address brings a route once its link is up."""
 _RENEW_S = 5.0
+_REPLY_S: Final = 0.5
+"""The time that the runtime's server gets to answer the queries from before a capture."""
 _STARTUP_S: Final = 10.0
 """The time after a route change in which the runtime may still be starting its server."""
 _STARTUP_CACHE_S: Final = 0.02
@@ -67,6 +72,7 @@ class RuntimeDns:
         self._embedded: InnerServer | None = None
         self._gateways: list[str] = []
         self._settled_at = 0.0
+        self._captured_until: dict[str, float] = {}
         self._captures = self._failed = False
         with beside(anchor):
             self._events = socket.socket(
@@ -176,6 +182,23 @@ class RuntimeDns:
                     self._set_capture(captured)
                     self._captures = True
                     _renew(address)
+            if monotonic() >= self._captured_until.get(address, 0):
+                self.poller.call_later(_REPLY_S, partial(self._recapture_flows, address))
+            self._captured_until[address] = monotonic() + dns_capture.CAPTURE_S - _REPLY_S
+
+    def _recapture_flows(self, address: str) -> None:
+        """Delete the UDP flows that began without the capture, and would keep bypassing the worker."""
+
+        def is_bypass(flow: Flow) -> bool:
+            is_clients = flow.source_port < RESOLVER_PORT  # the worker's own queries use higher ports
+            return is_clients and flow.destination == address and flow.target != RESOLVER_PORT
+
+        with suppress(OSError), beside(self._events):
+            netlink = Netlink(NETLINK_NETFILTER)
+            try:
+                delete_udp_flows(netlink, is_bypass, 53)
+            finally:
+                close_later(netlink)
 
 
 def set_capture(ruleset: Ruleset, captured: Captured) -> None:
