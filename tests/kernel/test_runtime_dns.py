@@ -21,6 +21,7 @@ from dns.rcode import NXDOMAIN
 from tests.kernel.hosts import Lab
 from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.test_resolver import outcome_of, respond
+from tests.waiting import eventually
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import Balancer
@@ -121,11 +122,11 @@ class Scene:
             send = dns.query.tcp if tcp else dns.query.udp
             return outcome_of(send(dns.message.make_query(name, "A"), server, timeout_s, source_port=port))
 
-    def wait_for(self, name: str, server: str, outcome: object, port: int = 0) -> None:
+    def wait_for(self, name: str, server: str, outcome: object) -> None:
         deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             with suppress(dns.exception.Timeout):
-                if self.ask(name, server, timeout_s=0.2, port=port) == outcome:
+                if self.ask(name, server, timeout_s=0.2) == outcome:
                     return
         pytest.fail(f"{server} does not answer {name} with {outcome}")
 
@@ -199,7 +200,7 @@ def test_docker_takes_over_from_a_stopped_worker(scene: Scene, monkeypatch: pyte
     scene.wait_for("db", RESOLVER_ADDRESS, LOCAL)
     assert scene.ask("web", RESOLVER_ADDRESS, port=20000) != SWARM
     scene.host.run(scene.resolvers.resume())
-    scene.wait_for("web", RESOLVER_ADDRESS, SWARM, port=20000)
+    eventually(lambda: scene.ask("web", RESOLVER_ADDRESS, port=20000) == SWARM, every_s=0.2)
     assert scene.answers(RESOLVER_ADDRESS) == [SWARM, LOCAL, NXDOMAIN]
     scene.host.run(scene.resolvers.close())
     with pytest.raises(dns.exception.Timeout):  # during a restart, no swarm name is denied

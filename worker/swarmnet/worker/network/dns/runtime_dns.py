@@ -196,7 +196,7 @@ class RuntimeDns:
         with suppress(OSError), beside(self._events):
             netlink = Netlink(NETLINK_NETFILTER)
             try:
-                delete_udp_flows(netlink, is_bypass, 53)
+                delete_udp_flows(netlink, is_bypass, 53, keep_replies=True)
             finally:
                 close_later(netlink)
 
