@@ -157,3 +157,15 @@ async def test_probes_continue_while_the_data_path_is_busy(tmp_path):
         await asyncio.wait_for(worker.run(10), TIMEOUT_S)
         datagram = worker.sockets.send.call_args.args[1]
         assert decode(datagram.removeprefix(headers(NETWORK.vni, DESIRED.node_index))).interface_mtu == mtu
+
+
+async def test_a_slow_setup_does_not_use_up_the_wait_for_a_tunnel_through_nat(tmp_path):
+    peers = (Peer("w2", 2, "192.0.2.2", translated=True),)
+    desired = replace(DESIRED, networks=(replace(NETWORK, encrypted=True, peers=peers),))
+    worker = Worker(tmp_path / "paths.json")
+    worker.prober.adjust(desired, frozenset({"w2"}), frozenset())
+    for _ in range(int(60 / TICK_S)):
+        await worker.prober.tick()
+    for seconds, awaited in ((14, {"w2"}), (1, set())):
+        await worker.run(seconds, desired=desired)
+        assert worker.prober.opening_peers() == awaited

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import pathlib
 import secrets
 from collections import defaultdict
@@ -166,6 +167,9 @@ class Prober:
         )
         self._carriers, self._members = carriers, members
         self._traffic.set_networks(peers)
+        for tunnel in self._tunnels.values():
+            if tunnel.opens_by == math.inf:
+                tunnel.opens_by = self._ticks + _OPENING_TICKS
         if changed:
             for tunnel in self._tunnels.values():
                 tunnel.applied = tunnel.requested
@@ -208,7 +212,7 @@ class Prober:
                 path.note_traffic()
             if self._mtu and tunnel.carriers and (probes := path.tick(self._mtu, is_running)):
                 tunnel.send(probes, self._sockets)
-            if tunnel.opens_by and not self._is_worth_waiting_for(tunnel):
+            if 0 < tunnel.opens_by < math.inf and not self._is_worth_waiting_for(tunnel):
                 tunnel.opens_by = 0
                 self._wake()
             if (state := (path.blocked, path.findings, path.lanes.obstacle)) != tunnel.published:
@@ -266,7 +270,7 @@ class Prober:
         path.resume(self._saved.get(tunnel.name, Findings()))
         self._peers[peer.node_id].add(tunnel.name, path)
         if encrypted and (peer.translated or self._behind_nat) and not path.blocked:
-            tunnel.opens_by = self._ticks + _OPENING_TICKS
+            tunnel.opens_by = math.inf
             if falls_back and path.fallback is Fallback.NONE:
                 path.doubt_esp()
         return tunnel

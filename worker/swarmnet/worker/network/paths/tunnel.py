@@ -57,8 +57,9 @@ class Tunnel:
     requested: Fallback = Fallback.NONE
     applied: Fallback = Fallback.NONE
     """The fallback state in the reconciler's current pass, and in the kernel."""
-    opens_by: int = 0
-    """The prober's tick until which new sandboxes wait for this tunnel to work; 0 if they do not."""
+    opens_by: float = 0
+    """The prober's tick until which new sandboxes wait for this tunnel to work; 0 if they do not.
+    Infinite until the data path has set the tunnel up."""
     published: object = None
 
     @property
