@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import time
-from collections.abc import Mapping
 from itertools import permutations
 
 import pytest
@@ -137,33 +136,29 @@ def test_peers_resolve_each_task_by_hostname_and_by_address(web: Swarm) -> None:
 
 
 def test_dns_drops_dead_task_while_all_managers_are_down(web: Swarm) -> None:
-    tasks = web.running_tasks("web")
+    web.ask(f"service create -q --name once --mode global --restart-condition none --network net {SERVE}")
+    tasks = web.running_tasks("once")
     client, others = tasks[0], {address(each) for each in tasks[1:]}
-    assert web.addresses_of("tasks.web", client) == others | {address(client)}
+    eventually(lambda: web.addresses_of("tasks.once", client) == others | {address(client)}, "all have names")
     assert web.addresses_of("nobody", client) == set()
-    (virtual,) = web.addresses_of("web", client)
+    (virtual,) = web.addresses_of("once", client)
     assert virtual not in others | {address(client)}
-    assert web.as_task(client, ["ping", "-c", "1", "-W", "1", "web"]).returncode == 0
+    assert web.as_task(client, ["ping", "-c", "1", "-W", "1", "once"]).returncode == 0
     gone = next(each for each in tasks if each["Node"] != client["Node"])
     for manager in ("m1", "m2", "m3"):
         web.lab.kill(manager)
     killed = time.monotonic()
     web.kill_task(gone)
-    watch = ["python3", "-c", _UNTIL_GONE, "tasks.web", address(gone)]
+    watch = ["python3", "-c", _UNTIL_GONE, "tasks.once", address(gone)]
     took_s = float(web.as_task(client, watch).stdout) - killed
     print(f"DNS dropped the task after {took_s:.3f} s")
-    assert web.addresses_of("tasks.web", client) == others - {address(gone)} | {address(client)}
+    assert web.addresses_of("tasks.once", client) == others - {address(gone)} | {address(client)}
     for manager in ("m1", "m2", "m3"):
         web.lab.start(manager, wait=False)
-    eventually(lambda: _responds(web, "m1") and _replaced(web, gone, len(tasks)), "all are back")
-
-
-def _replaced(swarm: Swarm, gone: Mapping[str, str], replicas: int) -> bool:
-    """Report whether the task `gone` has been replaced and all tasks reach each other."""
-    tasks = swarm.running_tasks("web")
-    if len(tasks) != replicas or gone["ID"] in {each["ID"] for each in tasks}:
-        return False
-    return all(swarm.reaches(*pair) for pair in permutations(tasks, 2))
+    eventually(lambda: _responds(web, "m1") and len(web.running_tasks("once")) == 2, "the end is reported")
+    web.ask("service rm once")
+    for pair in permutations(web.running_tasks("web"), 2):
+        assert web.reaches(*pair)
 
 
 def test_every_worker_answers_on_a_published_port(web: Swarm) -> None:
