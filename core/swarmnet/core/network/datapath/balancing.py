@@ -111,6 +111,12 @@ class Change:
         """The backends that the changed frontends no longer use."""
         return _backends(self.removed) - _backends(self.added)
 
+    @cached_property
+    def involves_ipv6(self) -> bool:
+        """True if a changed virtual IP, or a backend of a changed mesh port, has an IPv6 address."""
+        ports, virtuals = self.removed.ports + self.added.ports, self.removed.virtuals + self.added.virtuals
+        return any(each.of_version(6) for each in ports) or any(":" in each.address for each in virtuals)
+
     def affects_udp(self, destinations: Collection[str]) -> bool:
         """Report whether a UDP port of the mesh changes, or a virtual IP among `destinations`."""
         ports, virtuals = self.removed.ports + self.added.ports, self.removed.virtuals + self.added.virtuals
