@@ -48,7 +48,9 @@ FIRST_PAUSE_S: Final = 0.05
 LONGEST_PAUSE_S: Final = 2.0
 _SHORT_S: Final = 1.0
 """A stream that ends sooner counts as a failure, which prevents a busy reconnect loop."""
-_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+_PING: Final = "/swarmnet.Unimplemented/Ping"
+"""A method that managers answer without authorizing it. A session outlives the certificate with which it
+connected, so a real method could be delayed, refused and recorded as a security event."""
 _LEAVE_TIMEOUT_S: Final = 3.0
 _MOVED_HINT: Final = "If all managers have moved, run `swarmnet swarm reconnect ADDRESS` on this host"
 _CLOSED_HINT: Final = "The manager may be stopped or locked: run `swarmnet info` on its host"
@@ -168,11 +170,8 @@ class Session:
         if not self._connected:
             return
         if self._channel is not None:
-            with suppress(grpc.aio.AioRpcError):
-                check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(
-                    _HEALTH_CHECK
-                )
-                await check(b"", timeout=ANSWER_TIMEOUT_S)
+            check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(_PING)
+            if await check(b"", timeout=ANSWER_TIMEOUT_S).code() is grpc.StatusCode.UNIMPLEMENTED:
                 return
         await asyncio.sleep(_SHORT_S)
 
