@@ -151,6 +151,12 @@ def _of_host(condition: types.NodeCondition, host: str) -> Advice:
             message = f"encrypted networks will stop on {host} at its next boot, without {what}: {setting}"
             fix = f"Lift the block before the reboot, or drain the node. {UPDATE_KERNEL_FIRST}"
             return Advice("modules", message, "warning", fix)
+        case types.CONDITION_KIND_CANNOT_RUN_TASKS:
+            fix = condition.subject.partition("\n")[2] or f"Run `swarmnet doctor` on {host}."
+            return Advice("hosts", f"{host} cannot run tasks: {what}", "problem", fix)
+        case types.CONDITION_KIND_UNKILLABLE_TASK:
+            message = f"task {what} on {host} cannot be killed; it probably waits for a disk or a mount"
+            return Advice("hosts", message, "problem", f"Repair that storage, or drain and reboot {host}.")
         case types.CONDITION_KIND_QUOTA:
             fix = "Make the task reuse its connections, or raise the limit: see Quotas in docs/underlay.md."
             return Advice("quotas", f"the {what} quota drops a task's packets on {host}", "warning", fix)

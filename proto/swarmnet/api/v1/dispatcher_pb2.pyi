@@ -488,6 +488,8 @@ class TaskStatus(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     NETWORK_INCOMPLETE_FIELD_NUMBER: _builtins.int
     LOCAL_RESTARTS_FIELD_NUMBER: _builtins.int
+    HOST_FAULT_FIELD_NUMBER: _builtins.int
+    UNKILLABLE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     state: _types_pb2.TaskState.ValueType
     message: _builtins.str
@@ -504,6 +506,10 @@ class TaskStatus(_message.Message):
     """as in Task. Since 0.6.0"""
     network_incomplete: _builtins.bool
     """`hint` says which part of its networking is missing. Since 0.6.0"""
+    host_fault: _builtins.bool
+    """with REJECTED: as in Task. Since 0.7.0"""
+    unkillable: _builtins.bool
+    """with PREPARING or RUNNING: its processes outlive SIGKILL. Since 0.7.0"""
     @_builtins.property
     def host_ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PublishedPort]:
         """leases only: the container's published ports, which the scheduler avoids"""
@@ -527,10 +533,12 @@ class TaskStatus(_message.Message):
         reason: _types_pb2.TaskReason.ValueType = ...,
         network_incomplete: _builtins.bool = ...,
         local_restarts: _types_pb2.LocalRestarts | None = ...,
+        host_fault: _builtins.bool = ...,
+        unkillable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["local_restarts", b"local_restarts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "local_restarts", b"local_restarts", "message", b"message", "network_incomplete", b"network_incomplete", "reason", b"reason", "retained", b"retained", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_fault", b"host_fault", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "local_restarts", b"local_restarts", "message", b"message", "network_incomplete", b"network_incomplete", "reason", b"reason", "retained", b"retained", "state", b"state", "task_id", b"task_id", "unkillable", b"unkillable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -115,6 +115,10 @@ class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conditi
     """Encrypted networks need the kernel module `subject`, which is loaded but will be blocked at the next boot. A second
     line names the setting. Since 0.7.0
     """
+    CONDITION_KIND_CANNOT_RUN_TASKS: _ConditionKind.ValueType  # 181
+    """No task can start on this node. `subject` is the reason, with the remedy on a second line. Since 0.7.0"""
+    CONDITION_KIND_UNKILLABLE_TASK: _ConditionKind.ValueType  # 182
+    """processes of the task with the id `subject` outlive SIGKILL. Since 0.7.0"""
 
 class ConditionKind(_ConditionKind, metaclass=_ConditionKindEnumTypeWrapper): ...
 
@@ -147,6 +151,10 @@ CONDITION_KIND_MODULE_BLOCKED: ConditionKind.ValueType  # 180
 """Encrypted networks need the kernel module `subject`, which is loaded but will be blocked at the next boot. A second
 line names the setting. Since 0.7.0
 """
+CONDITION_KIND_CANNOT_RUN_TASKS: ConditionKind.ValueType  # 181
+"""No task can start on this node. `subject` is the reason, with the remedy on a second line. Since 0.7.0"""
+CONDITION_KIND_UNKILLABLE_TASK: ConditionKind.ValueType  # 182
+"""processes of the task with the id `subject` outlive SIGKILL. Since 0.7.0"""
 Global___ConditionKind: _TypeAlias = ConditionKind  # noqa: Y015
 
 class _Transport:
@@ -3558,6 +3566,8 @@ class Task(_message.Message):
     CHOSEN_NODE_ID_FIELD_NUMBER: _builtins.int
     VOLUME_WARNING_FIELD_NUMBER: _builtins.int
     LOCAL_RESTARTS_FIELD_NUMBER: _builtins.int
+    HOST_FAULT_FIELD_NUMBER: _builtins.int
+    UNKILLABLE_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -3600,6 +3610,10 @@ class Task(_message.Message):
     """the node whose copy of its volume an operator chose. Since 0.7.0"""
     volume_warning: _builtins.str
     """it got an empty volume, or became a second writer. Since 0.7.0"""
+    host_fault: _builtins.bool
+    """it is REJECTED through its host's fault, which is no failure of its own. Since 0.7.0"""
+    unkillable: _builtins.bool
+    """it is `unreachable`, or ORPHANED, because it outlives SIGKILL. Since 0.7.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -3671,10 +3685,12 @@ class Task(_message.Message):
         chosen_node_id: _builtins.str = ...,
         volume_warning: _builtins.str = ...,
         local_restarts: Global___LocalRestarts | None = ...,
+        host_fault: _builtins.bool = ...,
+        unkillable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_fault", b"host_fault", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unkillable", b"unkillable", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
