@@ -20,6 +20,7 @@ from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.orchestrator import lifecycle
+from swarmnet.worker.orchestrator.host_health import HostHealth
 from swarmnet.worker.orchestrator.lifecycle import Adopted, Event, Exited, Goal, Life, Phase, Progress, Work
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process import shutdown
@@ -107,7 +108,14 @@ class Run:
 class Supervisor:
     """The supervisor of the tasks of all `backends`. It calls `changed` when a status or health changes."""
 
-    def __init__(self, backends: Sequence[Backend], state_dir: Path, changed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        backends: Sequence[Backend],
+        state_dir: Path,
+        changed: Callable[[], None],
+        health: HostHealth | None = None,
+    ) -> None:
+        self._health = health or HostHealth()
         self._backends, self._state_dir, self._changed = backends, state_dir, changed
         self._runs: dict[str, Run] = {}
         self._logs_read: dict[str, asyncio.Event] = {}
