@@ -40,7 +40,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
-          fix: Free space under /var/lib/swarmnet. With a full disk, managers accept no changes and workers start no tasks.
+          fix: Free space under /var/lib/swarmnet. With a full disk, managers accept only removals, and workers start no tasks.
   - name: swarmnet-workers
     rules:
       - alert: SwarmnetWorkerDown
@@ -86,6 +86,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} dropped plaintext packets ({{ $labels.direction }}): an attack, or a peer without keys"
           fix: "Run `swarmnet encryption status --per-node` to find the nodes, and `swarmnet encryption verify NETWORK` to test."
+      - alert: SwarmnetNodeCannotRunTasks
+        expr: max by (node, subject) (swarmnet_node_condition{kind="cannot_run_tasks"})
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} cannot run tasks: {{ $labels.subject }}"
+          fix: Run `swarmnet status` for the fix. Running tasks stay, and new ones go to other nodes.
       - alert: SwarmnetPathBlocked
         expr: max by (node, peer, subject) (swarmnet_node_condition{kind="blocked"})
         labels: {severity: critical}
@@ -93,7 +99,7 @@ groups:
           summary: "{{ $labels.subject }} from {{ $labels.peer }} does not reach {{ $labels.node }}"
           fix: "Allow {{ $labels.subject }} from {{ $labels.peer }} to {{ $labels.node }} in every firewall between them."
       - alert: SwarmnetTrafficDropped
-        expr: max by (node, kind, subject) (swarmnet_node_condition{kind=~"mtu_too_large|route_overlap|quota|tunnel_failed|plaintext"})
+        expr: max by (node, kind, subject) (swarmnet_node_condition{kind=~"mtu_too_large|route_overlap|quota|tunnel_failed|plaintext|packet_loss"})
         labels: {severity: warning}
         annotations:
           summary: "Tasks on {{ $labels.node }} lose packets: {{ $labels.kind }} ({{ $labels.subject }})"

@@ -8,7 +8,17 @@ tests:
         values: 1 stale
       - series: swarmnet_node_condition{instance="m1", kind="esp_in_udp", node="w2", peer="w1"}
         values: 1 1
+      - series: swarmnet_node_condition{instance="m1", kind="cannot_run_tasks", node="w1", subject="its disk is full"}
+        values: 1 stale
     alert_rule_test:
+      - alertname: SwarmnetNodeCannotRunTasks
+        eval_time: 0s
+        exp_alerts:
+          - exp_labels: {severity: critical, node: w1, subject: its disk is full}
+            exp_annotations:
+              summary: "w1 cannot run tasks: its disk is full"
+              fix: Run `swarmnet status` for the fix. Running tasks stay, and new ones go to other nodes.
+      - {alertname: SwarmnetNodeCannotRunTasks, eval_time: 30s}
       - alertname: SwarmnetPathBlocked
         eval_time: 0s
         exp_alerts:
@@ -68,7 +78,7 @@ tests:
           - exp_labels: {severity: warning, instance: m1}
             exp_annotations:
               summary: The disk of m1 has 1kiB left
-              fix: Free space under /var/lib/swarmnet. With a full disk, managers accept no changes and workers start no tasks.
+              fix: Free space under /var/lib/swarmnet. With a full disk, managers accept only removals, and workers start no tasks.
   # All managers are down: their series end, and workers report no session.
   - interval: 30s
     input_series:

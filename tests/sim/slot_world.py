@@ -33,9 +33,12 @@ class Host:
 
     starts_as: int = RUNNING
     """The state that its tasks reach."""
+    is_sick: bool = False
+    unkillable: set[str] = field(default_factory=set)
 
     def end(self, task_id, state, **fields):
         self.processes.pop(task_id, None)
+        self.unkillable.discard(task_id)
         self.results[task_id] = TaskStatus(task_id=task_id, state=state, **fields)
 
     def reboot(self):
@@ -71,17 +74,23 @@ class World:
         assigned = {} if node.drained_by_force else self.state.get_index(Placement).tasks_on(node.meta.id)
         wanted = {id_: task for id_, task in assigned.items() if task.desired_state == RUNNING}
         for id_ in [*host.processes, *assigned]:
-            if id_ not in wanted and id_ not in host.results:
+            if id_ not in wanted and id_ not in host.results and id_ not in host.unkillable:
                 host.end(id_, types.TASK_STATE_SHUTDOWN)
         for id_, task in wanted.items():
             if id_ not in host.results and id_ not in host.processes and task.restored:
                 host.end(id_, types.TASK_STATE_FAILED, host_restarted=True)
+            elif id_ not in host.results and id_ not in host.processes and host.is_sick:
+                host.end(id_, types.TASK_STATE_REJECTED, host_fault=True)
             elif id_ not in host.results and id_ not in host.processes:
                 host.processes[id_] = task
                 self.starts.append(task)
                 if host.starts_as > RUNNING:
                     host.end(id_, host.starts_as)
-        reports = [host.results.get(id_) or TaskStatus(task_id=id_, state=host.starts_as) for id_ in assigned]
+        reports = [
+            host.results.get(id_)
+            or TaskStatus(task_id=id_, state=host.starts_as, unkillable=id_ in host.unkillable)
+            for id_ in assigned
+        ]
         self.statuses.offer(node.meta.id, reports)
         self.report_volumes(name)
 
@@ -120,6 +129,14 @@ class World:
     def announce(self, name, departure):
         node = copy_of(self.node(name))
         node.capabilities.departure = departure
+        local.commit(self.state, lambda t: t.put(node), self.now)
+
+    def set_fault(self, name, reason):
+        """Make a host unable to run tasks and report that. An empty reason ends the fault."""
+        self.hosts[name].is_sick, node = bool(reason), copy_of(self.node(name))
+        node.capabilities.ClearField("conditions")
+        if reason:
+            node.capabilities.conditions.add(kind=types.CONDITION_KIND_CANNOT_RUN_TASKS, subject=reason)
         local.commit(self.state, lambda t: t.put(node), self.now)
 
     def mark_down(self, name):

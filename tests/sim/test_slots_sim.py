@@ -52,6 +52,7 @@ class Run:
             ),
         )
         self.proposed = {}
+        self.moves = {}
         self.interrupted = Counter()
         self.homes = {task.slot: task.node_id for task in self.world.tasks("sticky")}
         self.placed = {task.meta.id for task in self.world.tasks("sticky")}
@@ -64,7 +65,10 @@ class Run:
             for task in world.tasks("sticky"):
                 if task.node_id and task.meta.id not in self.placed:
                     self.placed.add(task.meta.id)
+                    self.moves[task.slot] = task.meta.id, self.homes[task.slot]
                     self.homes[task.slot] = task.node_id
+                if task.host_fault and self.moves.get(task.slot, [""])[0] == task.meta.id:
+                    self.homes[task.slot] = self.moves.pop(task.slot)[1]  # it wrote nothing on its node
             return
         plan(transaction := Transaction(world.state), world.now)
         self.proposed[plan] = transaction.command(stamp(world.now))
@@ -82,7 +86,19 @@ class Run:
         world, name = self.world, self.rng.choice(list(self.world.hosts))
         host = world.hosts[name]
         match self.rng.choice(
-            ["down", "excuse", "back", "back", "back", "reboot", "drain", "activate", "exit", "depart"]
+            [
+                "down",
+                "excuse",
+                "back",
+                "back",
+                "back",
+                "reboot",
+                "drain",
+                "activate",
+                "exit",
+                "depart",
+                "sick",
+            ]
         ):
             case "down":
                 world.mark_down(name)
@@ -90,8 +106,11 @@ class Run:
                 world.excuse(name, "w3")
             case "depart":
                 world.announce(name, self.rng.choice([types.DEPARTURE_RESTART, types.DEPARTURE_SHUTDOWN]))
+            case "sick":
+                world.set_fault(name, "its disk is full")
             case "back":
                 world.reconnect(name)
+                world.set_fault(name, "")
             case "reboot":
                 self.interrupted.update(task.spec.name for task in host.processes.values())
                 host.reboot()
@@ -127,6 +146,7 @@ class Run:
         world = self.world
         for name in world.hosts:
             world.reconnect(name)
+            world.set_fault(name, "")
             world.set_node(name, availability=types.AVAILABILITY_ACTIVE, drained_by_force=False)
         for name in CHANGING:
             world.set_spec(name, replicas=2)

@@ -120,7 +120,7 @@ class Drain:
         )
         if (here := next(filter(self._is_here, tasks), None)) is None:
             return move, text or "stopped"
-        if here.unreachable:
+        if here.unreachable and (here.spec.stateful or not here.unkillable):
             return _Move.FAILED, f"may still run: {here.message}"
         if move is _Move.FAILED and is_wanted(here):
             text += "; it will stop anyway, unless you end the drain with --availability active"
@@ -134,11 +134,13 @@ def _replacement(tasks: list[types.Task], cut_off: Collection[str]) -> tuple[_Mo
     if (new := next(filter(is_wanted, reversed(tasks)), None)) is None:
         return _Move.DONE, ""
     if failed := [
-        each for each in tasks if each.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+        each
+        for each in tasks
+        if each.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED) and not each.host_fault
     ]:
         if not is_running(new):
             return _Move.FAILED, f"its replacement failed: {failed[-1].message}"
-    elif is_ended(new) or new.unreachable:
+    elif (is_ended(new) and not new.host_fault) or new.unreachable:
         return _Move.FAILED, f"its replacement does not run: {new.message}"
     elif not is_placed(new) and new.message and reason_of(new) != types.TASK_REASON_PREDECESSOR:
         if new.spec.stateful and local_volumes(new.spec):

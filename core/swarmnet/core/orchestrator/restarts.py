@@ -12,6 +12,8 @@ from swarmnet.core.text.timestamps import seconds
 
 _FAILED_STATES: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 _ATTEMPT_STATES: Final = (*_FAILED_STATES, types.TASK_STATE_COMPLETE)
+_HOST_FAULT_DELAY_S: Final = 0.5
+"""It lets the host's condition arrive, and bounds the rate of attempts if none does."""
 _LONGEST_CAUSE: Final = 300
 _MAX_RUNS: Final = 32
 _MAX_TIMES: Final = 1000
@@ -54,7 +56,9 @@ def earlier_attempts(
     for other in slot_tasks if policy.max_attempts else ():
         if other.meta.id != task.meta.id and other.spec_version == task.spec_version:
             local = local_attempts(other.local_restarts, task.spec_version)
-            ends = [seconds(other.state_at)] if other.state in _ATTEMPT_STATES else []
+            ends = (
+                [seconds(other.state_at)] if other.state in _ATTEMPT_STATES and not other.host_fault else []
+            )
             count += local.count + len(ends)
             times += (*local.ended_at, *ends)
     return types.RestartAttempts(count=count, ended_at=times if seconds(policy.window) else ())
@@ -98,10 +102,10 @@ def bounded(restarts: types.LocalRestarts) -> types.LocalRestarts:
 def delay_s(task: types.Task, policy: types.RestartPolicy) -> float:
     """Return the delay in seconds before an ended task's replacement may start."""
     if _was_interrupted(task):
-        return 0.0
+        return _HOST_FAULT_DELAY_S if task.host_fault else 0.0
     return seconds(policy.delay) if policy.HasField("delay") else RESTART_DELAY_S
 
 
 def _was_interrupted(task: types.Task) -> bool:
-    """Report whether the task ended because its node was lost or its host restarted."""
-    return task.state == types.TASK_STATE_ORPHANED or task.host_restarted
+    """Report whether the task ended because its node was lost, or its host restarted or was sick."""
+    return task.state == types.TASK_STATE_ORPHANED or task.host_restarted or task.host_fault

@@ -71,6 +71,11 @@ class Usage:
             self._failures[service_id, version] = failures
         return failures
 
+    def recently_faulty(self, service_id: str) -> set[str]:
+        """Return the nodes that could not start or kill a task of the service, as on a dead mount."""
+        tasks = (t for t in self._placement.tasks_of(service_id).values() if t.host_fault or t.unkillable)
+        return {t.node_id for t in tasks if is_on_node(t) or self._is_recent(t)}
+
     def recently_fenced(self, service_id: str) -> set[str]:
         """Return the nodes that the service just left for lack of a key. Rotations no longer list them."""
         tasks = self._placement.tasks_of(service_id).values()

@@ -3193,10 +3193,13 @@ class UpdateStatus(_message.Message):
     COMPLETED_AT_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
+    POSTPONED_FIELD_NUMBER: _builtins.int
     state: Global___UpdateState.ValueType
     message: _builtins.str
     failures: _builtins.int
     """new tasks of this update that failed and were replaced"""
+    postponed: _builtins.str
+    """why some slots keep their outdated tasks for now. Since 0.7.0"""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -3209,10 +3212,11 @@ class UpdateStatus(_message.Message):
         completed_at: _timestamp_pb2.Timestamp | None = ...,
         message: _builtins.str = ...,
         failures: _builtins.int = ...,
+        postponed: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failures", b"failures", "message", b"message", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failures", b"failures", "message", b"message", "postponed", b"postponed", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -129,7 +129,9 @@ def _is_stalled(slot: Slot, task: types.Task, room: Room) -> bool:
     """Report whether a coming task lacks a node or an address, or follows a failed one."""
     if is_placed(task):
         return False
-    has_failed = any(each.state in EXITED and not each.eviction for each in slot.tasks[-2:])
+    has_failed = any(
+        each.state in EXITED and not (each.eviction or each.host_fault) for each in slot.tasks[-2:]
+    )
     lacks_address = task.state == types.TASK_STATE_NEW and bool(task.message) and not task.after
     return has_failed or lacks_address or room < Room.IMPAIRED
 

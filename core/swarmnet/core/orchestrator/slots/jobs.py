@@ -46,7 +46,7 @@ def due(service: types.Service, slots: Sequence[Slot]) -> list[Slot]:
 
 def is_unfinished(task: types.Task, node: types.Node | None) -> bool:
     """Report whether a global job still lacks this task's result. It does not wait for a drained node."""
-    if task.state == types.TASK_STATE_ORPHANED or task.host_restarted:
+    if task.state == types.TASK_STATE_ORPHANED or task.host_restarted or task.host_fault:
         return node is not None and may_keep(node, task.spec)
     return task.state != types.TASK_STATE_COMPLETE
 
