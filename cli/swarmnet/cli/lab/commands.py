@@ -32,6 +32,8 @@ _LAB_OPTIONS: Final = (
     click.option("--managers", type=click.IntRange(0), default=3, show_default=True),
     click.option("--workers", type=click.IntRange(0), default=3, show_default=True),
     click.option("--host", "hosts", multiple=True, metavar="NAME", help="Add a host without daemons."),
+    click.option("--disk", "disks", multiple=True, metavar="HOST",
+                 help="Give HOST a small disk of its own, for `lab disk`."),
     KERNEL_OPTION,
     click.option("--no-join", is_flag=True, help="Start the daemons without forming a swarm."),
     click.option("--both", is_flag=True,
@@ -148,6 +150,7 @@ def _run_on_kernel(
     managers: int,
     workers: int,
     hosts: tuple[str, ...],
+    disks: tuple[str, ...],
     kernel: str,
     no_join: bool,
     both: bool,
@@ -163,7 +166,7 @@ def _run_on_kernel(
 
     def start(folder: Path) -> int:
         config = runner.LabConfig(
-            managers, workers, hosts, not no_join, both, folder, likes, layout, with_worker
+            managers, workers, hosts, not no_join, both, folder, likes, layout, with_worker, disks
         )
         config.check()
         if chosen == "host":

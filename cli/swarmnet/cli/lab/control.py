@@ -6,7 +6,7 @@ import signal
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from swarmnet.cli.lab import faults, power
+from swarmnet.cli.lab import disks, faults, power
 from swarmnet.cli.lab.daemons import Daemon
 from swarmnet.cli.lab.instance import DaemonKind, Instance
 from swarmnet.core.errors import FailedPrecondition
@@ -71,6 +71,26 @@ class Lab(Instance):
         """
         power.boot(self, hosts, wait=wait)
 
+    def attach_disk(self, host: str) -> None:
+        """Move the host's /var/lib/swarmnet to a small disk of its own, with a reboot if anything runs."""
+        disks.apply(self, host, "attach")
+
+    def fill_disk(self, host: str) -> None:
+        """Take all free space of an attached disk. Another call takes what has been freed since."""
+        disks.apply(self, host, "fill")
+
+    def freeze_disk(self, host: str) -> None:
+        """Block every write to an attached disk. A blocked process outlives SIGKILL."""
+        disks.apply(self, host, "freeze")
+
+    def protect_disk(self, host: str) -> None:
+        """Make every write to an attached disk fail, also to files that are already open."""
+        disks.apply(self, host, "protect")
+
+    def heal_disk(self, host: str) -> None:
+        """End the fault of an attached disk, if it has one."""
+        disks.apply(self, host, "heal")
+
     def partition(self, hosts: Sequence[str], others: Sequence[str] = (), *, one_way: bool = False) -> None:
         """Drop the packets between two sides, or with `one_way` only those from `hosts` to `others`.
 
@@ -96,5 +116,5 @@ class Lab(Instance):
         faults.connect(self, host)
 
     def heal(self) -> None:
-        """End all partitions, impairments and disconnections. Hosts and daemons stay as they are."""
+        """End all partitions, impairments and disconnections. Hosts, disks and daemons stay as they are."""
         faults.heal(self)

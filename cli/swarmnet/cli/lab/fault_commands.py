@@ -1,4 +1,4 @@
-"""The `swarmnet lab` commands that control hosts and daemons, and inject network faults."""
+"""The `swarmnet lab` commands that control hosts and daemons, and inject disk and network faults."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Final, get_args
 import click
 from google.protobuf.duration_pb2 import Duration
 
+from swarmnet.cli.lab import disks
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.instance import DaemonKind
 from swarmnet.cli.output.durations import duration_option
@@ -136,6 +137,24 @@ def boot(hosts: tuple[str, ...], no_wait: bool) -> None:
 
 
 @group.command()
+@click.argument("host")
+@click.argument("action", type=click.Choice(get_args(disks.Action)), metavar="ACTION")
+def disk(host: str, action: disks.Action) -> None:
+    """Fill, freeze or write-protect a host's disk.
+
+    ACTION is attach, fill, freeze, protect or heal. The faults need `attach` or `lab run --disk`, which put
+    /var/lib/swarmnet on a file system of 256 MiB. `attach` reboots a host that runs anything.
+
+    \b
+    Example:
+      swarmnet lab disk w1 attach
+      swarmnet lab disk w1 freeze
+      swarmnet lab disk w1 heal
+    """
+    disks.apply(Lab.load(), host, action)
+
+
+@group.command()
 @click.option("--one-way", is_flag=True, help="Drop only the packets from HOSTS to OTHERS.")
 @click.argument("hosts")
 @click.argument("others", required=False)
@@ -206,7 +225,7 @@ def connect(hosts: tuple[str, ...]) -> None:
 def heal() -> None:
     """End all partitions, impairments and disconnections.
 
-    Hosts and daemons stay as they are.
+    Hosts, disks and daemons stay as they are.
 
     \b
     Example:

@@ -30,13 +30,22 @@ def running(
     both: bool = False,
     layout: Layout = "flat",
     like: Sequence[str] = (),
+    disks: Sequence[str] = (),
 ) -> Generator[Lab]:
     """Start a lab on the running kernel, yield it once its swarm is ready, and remove it afterwards.
 
     The arguments are the options of `swarmnet lab run`. Raise a SwarmnetError if the lab cannot start.
     """
     config = LabConfig(
-        managers, workers, tuple(hosts), join, both, likes=tuple(like), layout=layout, with_worker=with_worker
+        managers,
+        workers,
+        tuple(hosts),
+        join,
+        both,
+        likes=tuple(like),
+        layout=layout,
+        with_worker=with_worker,
+        disks=tuple(disks),
     )
     config.check()
     argv = [*config.command_line(), *([f"--logs={logs}"] if logs else []), "--", *_HOLD]

@@ -14,30 +14,27 @@ import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import NoReturn
 
-from swarmnet.cli.lab import cgroups, descriptor_store, init_requests, layouts, processes, profiles
+from swarmnet.cli.lab import cgroups, descriptor_store, init_requests, layouts, mounts, processes, profiles
 from swarmnet.cli.lab.descriptor_store import DescriptorStore, readable
+from swarmnet.cli.lab.disk_guard import Guard
+from swarmnet.cli.lab.host_disk import HostDisk
 from swarmnet.cli.lab.instance import HOSTS, RUN_DIR, STATE_DIR, Instance, host_environment
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.host.system import libc
 from swarmnet.host.system.boot import BOOT_ID
 
-_SYS_OPEN_TREE: Final = 428
-_SYS_MOVE_MOUNT: Final = 429
-_AT_FDCWD: Final = -100
-_OPEN_TREE_CLONE: Final = 1
-_MOVE_MOUNT_F_EMPTY_PATH: Final = 4
 
-
-def start(name: str, lab_file: Path, profile: str | None) -> int:
+def start(name: str, lab_file: Path, profile: str | None, guard: Guard) -> int:
     """Fork a host's init process, and return its PID once the host's namespaces exist."""
     ready, status_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
             os.close(ready)
-            _main(name, lab_file, profile, status_fd)
+            guard.lifeline.close()
+            _main(name, lab_file, profile, guard, status_fd)
         finally:
             os._exit(1)
     os.close(status_fd)
@@ -47,11 +44,11 @@ def start(name: str, lab_file: Path, profile: str | None) -> int:
     return pid
 
 
-def _main(name: str, lab_file: Path, profile: str | None, status_fd: int) -> None:
+def _main(name: str, lab_file: Path, profile: str | None, guard: Guard, status_fd: int) -> None:
     try:
         libc.die_with_parent()
         os.setsid()
-        init = _Init(name, lab_file, profile)
+        init = _Init(name, lab_file, profile, guard)
     except OSError as error:
         os.write(status_fd, str(error).encode())
         return
@@ -60,9 +57,10 @@ def _main(name: str, lab_file: Path, profile: str | None, status_fd: int) -> Non
 
 
 class _Init:
-    def __init__(self, name: str, lab_file: Path, profile: str | None) -> None:
+    def __init__(self, name: str, lab_file: Path, profile: str | None, guard: Guard) -> None:
         self._name, self._lab_file, self._profile = name, lab_file, profile
         self._folder = HOSTS / name
+        self._disk = HostDisk(self._folder, guard)
         self._handle = Path("/run/netns", name)
         (self._folder / "state").mkdir(parents=True, mode=0o700)
         # Opened first, because a socket keeps its network namespace alive.
@@ -100,11 +98,26 @@ class _Init:
                     return init_requests.YES if self._store.is_kept else init_requests.NO
                 case b"take-sockets":
                     self._store.hand_over(connection)
-                case _:
-                    raise InvalidArgument("unknown request")
+                case b"is-disk-frozen":
+                    return init_requests.YES if self._disk.state == "frozen" else init_requests.NO
+                case request:
+                    self._change_disk(request)
         except (OSError, SwarmnetError) as error:
             return str(error).encode()
         return init_requests.YES
+
+    def _change_disk(self, request: bytes) -> None:
+        actions = {
+            b"can-attach-disk": self._disk.check_attachable,
+            b"attach-disk": self._disk.attach,
+            b"fill-disk": self._disk.fill,
+            b"freeze-disk": self._disk.freeze,
+            b"protect-disk": self._disk.protect,
+            b"heal-disk": self._disk.heal,
+        }
+        if request not in actions:
+            raise InvalidArgument("unknown request")
+        actions[request]()
 
     def _power_on(self, lab: Instance) -> None:
         settings = layouts.host_settings(lab.layout, lab.hosts, lab.host(self._name))
@@ -119,28 +132,24 @@ class _Init:
         lab.off_marker(self._name).touch()
         processes.freeze_all(lab, host)
         _run("silence the host", ["ip", "-batch", "-"], [f"link set dev {each} down" for each in cards])
-        processes.kill_all(lab, host)
-        self._store.update()
-        self._store.clear()
-        with open("/proc/self/ns/net", "rb") as old:
+        with self._disk.power_cycle(), open("/proc/self/ns/net", "rb") as old:
+            processes.kill_all(lab, host)
+            self._store.update()
+            self._store.clear()
             self._replace_namespaces()
             argv = ["nsenter", f"--net=/proc/{host.pid}/fd/{old.fileno()}", "ip", "-batch", "-"]
             _run("move the network cards", argv, [f"link set dev {each} netns {host.pid}" for each in cards])
 
     def _replace_namespaces(self) -> None:
         # The disk is whatever is mounted there now, which may be a test's own file system.
-        call, place = libc.libc.syscall, (_AT_FDCWD, bytes(STATE_DIR))
-        disk = libc.check(call(_SYS_OPEN_TREE, *place, _OPEN_TREE_CLONE | os.O_CLOEXEC), "open_tree")
-        try:
+        with mounts.cloned(STATE_DIR) as disk:
             libc.setns("/proc/1/ns/mnt", libc.CLONE_NEWNS)
-            libc.check(libc.libc.umount2(bytes(self._handle), libc.MNT_DETACH), "umount")
+            mounts.detach(self._handle)
             self._handle.unlink()  # also ends the other hosts' copies of the mount
             shutil.rmtree(self._folder / "run")
             cgroups.remove_child(self._name)
             self._enter_new_namespaces()
-            libc.check(call(_SYS_MOVE_MOUNT, disk, b"", *place, _MOVE_MOUNT_F_EMPTY_PATH), "move_mount")
-        finally:
-            os.close(disk)
+            mounts.attach(disk, STATE_DIR)
         (self._folder / "boot_id").write_text(f"{uuid.uuid4()}\n")
         libc.mount(self._folder / "boot_id", BOOT_ID, flags=libc.MS_BIND)
 

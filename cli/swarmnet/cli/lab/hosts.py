@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmnet.cli.lab import host_init, layouts
+from swarmnet.cli.lab.disk_guard import Guard
 from swarmnet.cli.lab.instance import Host, Kind, Layout
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.host.system import libc
@@ -64,14 +65,14 @@ def _check_names(names: Sequence[str]) -> None:
 
 
 def make(
-    sites: Sequence[HostPlan], folder: Path, layout: Layout, profiles: Mapping[str, str]
+    sites: Sequence[HostPlan], folder: Path, layout: Layout, profiles: Mapping[str, str], guard: Guard
 ) -> tuple[Host, ...]:
     """Create the hosts and cable them to the underlay. They still have to be powered on."""
     names = "".join(f"{site.address} {site.name}\n" for site in sites)
     (folder / "etc-hosts").write_text(f"127.0.0.1 localhost\n{names}")
     libc.mount(folder / "etc-hosts", "/etc/hosts", flags=libc.MS_BIND)
     hosts = tuple(
-        Host(*site, pid=host_init.start(site.name, folder / "lab.json", profiles.get(site.name)))
+        Host(*site, pid=host_init.start(site.name, folder / "lab.json", profiles.get(site.name), guard))
         for site in sites
     )
     layouts.build(layout, hosts)

@@ -31,6 +31,10 @@ def shutdown(lab: Instance, names: Sequence[str]) -> None:
             raise FailedPrecondition(
                 f"cannot shut down {host.name}: this command runs on it", hint="Run it in the lab's shell."
             )
+        if init_requests.exchange(lab, [host], "is-disk-frozen") == [init_requests.YES]:
+            raise FailedPrecondition(
+                f"cannot shut down {host.name}: its disk is frozen", hint="Heal the disk, or cut the power."
+            )
     with ThreadPoolExecutor(len(hosts)) as pool:
         list(pool.map(lambda host: _shut_down(lab, host), hosts))
 

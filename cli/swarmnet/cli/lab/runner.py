@@ -1,6 +1,7 @@
 """The life cycle of a lab: create hosts, start daemons, run a command and clean up.
 
     swarmnet lab run             waits; killing it in any way ends the lab
+    ├── disk guard               outlives the lab to thaw its disks; see disk_guard.py
     └── init process             new PID, mount and network namespaces, and the underlay
         ├── one per host         holds the host's namespaces; see host_init.py
         ├── daemons              on their hosts
@@ -25,7 +26,17 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, NoReturn
 
-from swarmnet.cli.lab import capacity, cgroups, hosts, init_requests, layouts, outside, profiles, scratch
+from swarmnet.cli.lab import (
+    capacity,
+    cgroups,
+    disk_guard,
+    hosts,
+    init_requests,
+    layouts,
+    outside,
+    profiles,
+    scratch,
+)
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.instance import DaemonKind, Layout
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
@@ -52,12 +63,17 @@ class LabConfig:
     layout: Layout = "flat"
     with_worker: bool = False
     """Run a worker on each manager's host too, and join it."""
+    disks: tuple[str, ...] = ()
+    """The hosts that start with a disk of their own."""
 
     def check(self) -> None:
         """Raise an error for options that no lab can have."""
         layouts.check(self.layout, self.profiles().values())
         if self.with_worker and not self.managers:
             raise InvalidArgument("--with-worker needs a manager", hint="Omit it, or add --managers 1.")
+        names = [site.name for site in self.sites()]
+        if unknown := [name for name in self.disks if name not in names]:
+            raise InvalidArgument(f"--disk names no host: {unknown[0]!r}", hint=f"Hosts: {', '.join(names)}.")
 
     def command_line(self) -> list[str]:
         """Return the command line that starts this lab on the running kernel, without logs and COMMAND."""
@@ -72,6 +88,7 @@ class LabConfig:
         ]
         argv += [f"--managers={self.managers}", f"--workers={self.workers}"]
         argv += [*(f"--host={name}" for name in self.bare), *(f"--like={each}" for each in self.likes)]
+        argv += [f"--disk={name}" for name in self.disks]
         flags = {"--no-join": not self.join, "--both": self.both, "--with-worker": self.with_worker}
         return [*argv, *(flag for flag, is_set in flags.items() if is_set)]
 
@@ -94,11 +111,16 @@ class LabConfig:
 def run(wanted: LabConfig, command: Sequence[str], report: Callable[[str], None]) -> int:
     """Start a lab, run `command` in it, and return its exit status."""
     capacity.raise_neighbour_limits(len(wanted.sites()), report)
-    with scratch.folder("swarmnet-lab-") as folder, cgroups.lab_cgroups(folder.name):
+    with (
+        disk_guard.running() as guard,
+        scratch.folder("swarmnet-lab-") as folder,
+        cgroups.lab_cgroups(folder.name),
+    ):
         libc.unshare(libc.CLONE_NEWPID)
         pid = os.fork()
         if pid == 0:
-            _run_init(wanted, folder, command, report)
+            _run_init(wanted, folder, guard, command, report)
+        guard.close()
         (folder / "root.pid").write_text(str(pid))
         with _kill_on_signal(pid):
             return _exit_status(os.waitpid(pid, 0)[1])
@@ -138,13 +160,19 @@ def _kill_on_signal(pid: int) -> Generator[None]:
 
 
 def _run_init(
-    wanted: LabConfig, folder: Path, command: Sequence[str], report: Callable[[str], None]
+    wanted: LabConfig,
+    folder: Path,
+    guard: disk_guard.Guard,
+    command: Sequence[str],
+    report: Callable[[str], None],
 ) -> NoReturn:
     status = SETUP_FAILED
     try:
         libc.die_with_parent()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        lab = _build(wanted, folder)
+        lab = _build(wanted, folder, guard)
+        for name in dict.fromkeys(wanted.disks):
+            lab.attach_disk(name)
         init_requests.ask(lab, lab.hosts, "power-on")
         for host, kind in wanted.daemons():
             lab.start(host, daemon=kind, wait=False)
@@ -158,13 +186,13 @@ def _run_init(
         os._exit(status)
 
 
-def _build(wanted: LabConfig, folder: Path) -> Lab:
+def _build(wanted: LabConfig, folder: Path, guard: disk_guard.Guard) -> Lab:
     with open("/proc/self/ns/net", "rb") as machine:
         libc.unshare(libc.CLONE_NEWNS | libc.CLONE_NEWNET)
         _mount(folder.name)
         outside.mount_machine_namespace(machine.fileno())
     (folder / "pids").mkdir()
-    made = hosts.make(wanted.sites(), folder, wanted.layout, wanted.profiles())
+    made = hosts.make(wanted.sites(), folder, wanted.layout, wanted.profiles(), guard)
     lab = Lab(folder, wanted.logs, Path("/proc/self/ns/pid").stat().st_ino, made, wanted.layout)
     lab.save()
     return lab
