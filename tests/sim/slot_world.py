@@ -76,7 +76,14 @@ class World:
         for id_ in [*host.processes, *assigned]:
             if id_ not in wanted and id_ not in host.results and id_ not in host.unkillable:
                 host.end(id_, types.TASK_STATE_SHUTDOWN)
+        stuck = {(host.processes[id_].service_id, host.processes[id_].slot) for id_ in host.unkillable}
+        waiting = {id_ for id_, e in wanted.items() if (e.service_id, e.slot) in stuck} - {
+            *host.processes,
+            *host.results,
+        }
         for id_, task in wanted.items():
+            if id_ in waiting:
+                continue
             if id_ not in host.results and id_ not in host.processes and task.restored:
                 host.end(id_, types.TASK_STATE_FAILED, host_restarted=True)
             elif id_ not in host.results and id_ not in host.processes and host.is_sick:
@@ -90,6 +97,7 @@ class World:
             host.results.get(id_)
             or TaskStatus(task_id=id_, state=host.starts_as, unkillable=id_ in host.unkillable)
             for id_ in assigned
+            if id_ not in waiting
         ]
         self.statuses.offer(node.meta.id, reports)
         self.report_volumes(name)

@@ -85,21 +85,8 @@ class Run:
     def disturb_host(self):
         world, name = self.world, self.rng.choice(list(self.world.hosts))
         host = world.hosts[name]
-        match self.rng.choice(
-            [
-                "down",
-                "excuse",
-                "back",
-                "back",
-                "back",
-                "reboot",
-                "drain",
-                "activate",
-                "exit",
-                "depart",
-                "sick",
-            ]
-        ):
+        faults = "down", "excuse", "reboot", "drain", "exit", "depart", "sick", "hang"
+        match self.rng.choice([*faults, "back", "back", "back", "activate"]):
             case "down":
                 world.mark_down(name)
             case "excuse" if name != "w3" and host.is_connected:
@@ -108,6 +95,8 @@ class Run:
                 world.announce(name, self.rng.choice([types.DEPARTURE_RESTART, types.DEPARTURE_SHUTDOWN]))
             case "sick":
                 world.set_fault(name, "its disk is full")
+            case "hang" if ids := [id_ for id_, e in host.processes.items() if not e.spec.constraints]:
+                host.unkillable.add(self.rng.choice(ids))
             case "back":
                 world.reconnect(name)
                 world.set_fault(name, "")
@@ -146,6 +135,8 @@ class Run:
         world = self.world
         for name in world.hosts:
             world.reconnect(name)
+            for id_ in sorted(world.hosts[name].unkillable):
+                world.hosts[name].end(id_, types.TASK_STATE_FAILED)
             world.set_fault(name, "")
             world.set_node(name, availability=types.AVAILABILITY_ACTIVE, drained_by_force=False)
         for name in CHANGING:
