@@ -118,6 +118,26 @@ async def test_esp_is_probed_until_it_works(monkeypatch):
     assert reported == [Ability.ESP.absent("no esp4", "Load it."), Ability.ESP.present()]
 
 
+async def test_missing_abilities_are_probed_again_and_none_is_lost(monkeypatch):
+    memory, pids, policy = Ability.MEMORY_LIMIT, Ability.PIDS_LIMIT, Ability.NETWORK_POLICY
+    limits = iter([[memory.absent("busy"), pids.present()], [memory.present(), pids.absent("busy")]])
+    monkeypatch.setattr(abilities, "_POLL_S", 0.0)
+    monkeypatch.setattr(abilities, "probe_limits", lambda: next(limits))
+    errors, reported = [OSError(errno.ENOMEM, "no memory")], []
+
+    async def probe_again():
+        if errors:
+            raise errors.pop()
+        datapath.abilities = [policy.present()]
+
+    start = AsyncMock(return_value=Capability(esp=True, reason=""))
+    datapath = SimpleNamespace(start=start, probe_again=probe_again, abilities=[policy.absent("busy")])
+    own = abilities.Abilities(datapath, lambda: reported.append(own.table), runs_tasks=True)
+    await own.begin()
+    await own.run()
+    assert reported[-1] == [each.present() for each in (Ability.ESP, policy, memory, pids)]
+
+
 WORKING = LocalInfo(abilities=[Ability.ESP.present()])
 LOADED = {
     f"sys/module/{each}/initstate": "live\n"

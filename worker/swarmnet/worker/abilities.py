@@ -11,7 +11,7 @@ import structlog
 
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.abilities import Ability, esp_row
+from swarmnet.core.abilities import Ability, esp_row, with_gains
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.host.system import esp_modules
 from swarmnet.worker.network.abilities import probe_network
@@ -24,6 +24,9 @@ from swarmnet.worker.orchestrator.sandbox.cgroups import probe_limits
 log = structlog.get_logger()
 
 _POLL_S: Final = 10.0
+_BACKOFF: Final = 3
+_LONGEST_PAUSE_S: Final = 600.0
+"""The final interval of the other probes, because most hosts lack some ability for good."""
 
 
 class ProbedDatapath(Protocol):
@@ -32,6 +35,7 @@ class ProbedDatapath(Protocol):
     abilities: list[types.HostAbility]
 
     async def start(self) -> Capability: ...
+    async def probe_again(self) -> None: ...
 
 
 class Abilities:
@@ -53,6 +57,28 @@ class Abilities:
             log.info("this host lacks an ability", ability=row.name, reason=row.reason, hint=row.remedy)
 
     async def run(self) -> None:
+        """Probe the missing abilities until all of them work."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._retry_esp())
+            group.create_task(self._retry_others())
+
+    async def _retry_others(self) -> None:
+        pause_s = _POLL_S
+        while not all(each.available for each in (*self._datapath.abilities, *self._limits)):
+            await asyncio.sleep(pause_s)
+            pause_s, before = min(_BACKOFF * pause_s, _LONGEST_PAUSE_S), self.table
+            try:
+                if not all(each.available for each in self._limits):
+                    self._limits = with_gains(self._limits, await asyncio.to_thread(probe_limits))
+                if not all(each.available for each in self._datapath.abilities):
+                    await self._datapath.probe_again()
+            except (OSError, NotSupportedHere) as error:
+                log.warning("failed to probe the missing abilities", error=str(error))
+            for row in (each for each in self.table if each.available and each not in before):
+                log.info("this host has gained an ability", ability=row.name)
+                self._changed()
+
+    async def _retry_esp(self) -> None:
         """Probe ESP until it works, since its modules may be loaded later."""
         while not self.esp.available:
             await asyncio.sleep(_POLL_S)

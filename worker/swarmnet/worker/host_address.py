@@ -14,6 +14,7 @@ import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
@@ -21,9 +22,11 @@ import structlog
 
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text import hostport
+from swarmnet.host.aio.disk_thread import DiskThread
 from swarmnet.host.node import address_choice
 from swarmnet.host.node.address_choice import Choice
 from swarmnet.host.system import own_address
+from swarmnet.host.system.stalls import Stalled
 from swarmnet.worker import public_address
 from swarmnet.worker.config import Config
 from swarmnet.worker.network.netlink import rtnetlink
@@ -189,6 +192,7 @@ class AddressWatch:
         """The host's addresses before the loss."""
         self._peers: Sequence[str] = ()
         self._public = ""
+        self._disk = DiskThread(config.state_dir)
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -279,12 +283,16 @@ class AddressWatch:
             await self._move(replace(config.at(source), interface=now[source]))
         else:
             self._config = config
-            await asyncio.to_thread(remember, config)
+            await self._remember()
 
     async def _move(self, config: Config) -> None:
         self._config = config
         await self._on_moved(config)
-        await asyncio.to_thread(remember, config)
+        await self._remember()
+
+    async def _remember(self) -> None:
+        with suppress(Stalled):  # following the next change matters more than the record
+            await self._disk.run(partial(remember, self._config))
 
     def _missing_address(self, now: Addresses) -> str:
         """Return a configured address that the host no longer has, or an empty string.

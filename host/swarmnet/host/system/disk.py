@@ -1,4 +1,4 @@
-"""Free space and sync latency of a disk."""
+"""Free space, sync latency and faults of a disk."""
 
 from __future__ import annotations
 
@@ -11,15 +11,27 @@ from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple, NoReturn
 
+from swarmnet.host.system.stalls import Stalled
+
 _SYNCS: Final = 9
 _BLOCK: Final = bytes(4096)
 _KEPT_FREE_BYTES: Final = 1 << 30
+_LOW_INODES: Final = 50_000
+KEPT_INODES: Final = 64
+"""With fewer free inodes, a disk has no room. An image thus leaves enough of them for tasks to start."""
 EXIT_FULL: Final = os.EX_CANTCREAT
 """The exit status of a subprocess that has failed on a full disk."""
 
 
 class NoSpace(ValueError):
     """The data does not fit on the disk."""
+
+
+class NoInodes(OSError):
+    """The disk can hold no more files."""
+
+    def __init__(self) -> None:
+        super().__init__(errno.ENOSPC, "No inodes left on device")
 
 
 def is_full(error: BaseException) -> bool:
@@ -42,6 +54,47 @@ def describe_error(error: OSError, folder: Path) -> str:
     return str(error)
 
 
+def diagnose(error: OSError, folder: Path) -> tuple[str, str]:
+    """Return the reason and the remedy for a failed write in `folder`."""
+    if isinstance(error, NoInodes):
+        return f"the disk of {folder} has run out of inodes", "Delete files there; `df -i` counts them."
+    if is_full(error):
+        return f"the disk of {folder} is full", "Free up space there."
+    remedy = "Look for the cause in `dmesg` on that host, and repair the disk or its mount."
+    if isinstance(error, Stalled):
+        return str(error), remedy
+    if error.errno == errno.EROFS:
+        return f"the disk of {folder} is read-only", remedy
+    return f"cannot write to {folder}: {error.strerror}", remedy
+
+
+class Inodes(NamedTuple):
+    """A disk's inodes. All figures are 0 if its file system has no limit."""
+
+    free: int
+    total: int
+
+    @property
+    def low(self) -> int:
+        """The threshold of the warning: 5% of all, within fixed bounds."""
+        return self.total and max(KEPT_INODES, min(_LOW_INODES, self.total // 20))
+
+    @property
+    def are_used_up(self) -> bool:
+        return self.free < min(KEPT_INODES, self.total)
+
+
+def inodes(folder: Path) -> Inodes:
+    statistics = os.statvfs(folder)
+    return Inodes(statistics.f_favail, statistics.f_files)
+
+
+def require_inode(folder: Path) -> None:
+    """Raise NoInodes if no file can be created, which the kernel reports like a lack of space."""
+    if (found := inodes(folder)).total and not found.free:
+        raise NoInodes
+
+
 class DiskSpace(NamedTuple):
     """The space on a disk. `low_bytes` is the low-space threshold: the lesser of 1 GiB and 5% of the disk."""
 
@@ -57,13 +110,14 @@ class DiskSpace(NamedTuple):
 def room(folder: Path) -> DiskSpace:
     """Return the space available to non-root users on the disk that holds `folder`."""
     statistics = os.statvfs(folder)
-    free = statistics.f_bavail if statistics.f_favail or not statistics.f_files else 0  # 0 if out of inodes
+    free = 0 if Inodes(statistics.f_favail, statistics.f_files).are_used_up else statistics.f_bavail
     total = statistics.f_blocks * statistics.f_frsize
     return DiskSpace(free * statistics.f_frsize, min(_KEPT_FREE_BYTES, total // 20), total)
 
 
 def measure_sync_s(folder: Path) -> float:
     """Return the median duration of a few small synced writes in `folder`. Blocks; may raise OSError."""
+    require_inode(folder)
     with tempfile.TemporaryFile(dir=folder) as file:
         times = []
         for _ in range(_SYNCS):

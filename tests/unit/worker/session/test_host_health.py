@@ -7,6 +7,7 @@ from pathlib import Path
 
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.core.text.timestamps import seconds
+from swarmnet.host.aio.disk_thread import DiskThread
 from swarmnet.worker.session.host_health import read_health, read_host_use
 
 
@@ -23,7 +24,7 @@ def test_cpus_that_wait_for_a_disk_are_idle_and_guests_are_not_counted_twice(tmp
 
 
 async def test_report_includes_memory_cpu_and_disk_use(tmp_path: Path) -> None:
-    report: health.NodeHealth = await read_health(tmp_path, [])
+    report: health.NodeHealth = await read_health(tmp_path, [], DiskThread(tmp_path))
     assert 0 < report.use.memory_bytes < report.use.memory_total_bytes
     assert report.use.busy.seconds > 0
     assert 0 < report.disk.free_bytes < report.disk.total_bytes

@@ -5,11 +5,12 @@ from __future__ import annotations
 import errno
 import os
 import socket
+from collections.abc import Collection
 from contextlib import closing
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.abilities import POLICY_NEEDS, Ability
+from swarmnet.core.abilities import POLICY_NEEDS, Ability, with_gains
 from swarmnet.core.network.datapath import ebpf
 from swarmnet.core.network.datapath.balancing import Balancer, Change, MeshPort, VirtualIp
 from swarmnet.core.network.enforcement import ruleset
@@ -29,21 +30,28 @@ _NAT_MODULES: Final = "nf_tables nft_chain_nat nft_nat nft_masq nft_numgen nft_f
 _RESTART: Final = "Then restart swarmnet-worker."
 
 
-def probe_network() -> list[types.HostAbility]:
-    """Return the rows for balancing and both policies."""
-    policy = *ruleset.reset(), *ruleset.chains(Mode.ENFORCE, ()), *ruleset.add_sandbox("probe")
-    egress = EgressTable(EgressPolicy("", Mode.ENFORCE), Link("lo", _V4[:1])).install()
-    return [
-        *_balancing(),
-        _policy_row(Ability.NETWORK_POLICY, refusal_of(policy)),
-        _egress_row(refusal_of(egress)),
-    ]
+def probe_network(wanted: Collection[Ability] = tuple(Ability)) -> list[types.HostAbility]:
+    """Return the rows for balancing and both policies, as far as they are wanted."""
+    rows = _balancing() if Ability.BALANCING in wanted or Ability.IPV6_BALANCING in wanted else []
+    if Ability.NETWORK_POLICY in wanted:
+        policy = *ruleset.reset(), *ruleset.chains(Mode.ENFORCE, ()), *ruleset.add_sandbox("probe")
+        rows.append(_policy_row(Ability.NETWORK_POLICY, refusal_of(policy)))
+    if Ability.EGRESS_POLICY in wanted:
+        egress = EgressTable(EgressPolicy("", Mode.ENFORCE), Link("lo", _V4[:1])).install()
+        rows.append(_egress_row(refusal_of(egress)))
+    return rows
+
+
+def probe_missing(table: list[types.HostAbility]) -> list[types.HostAbility]:
+    """Return the table with the missing abilities that work now."""
+    libnftables.check_version()  # it may have been installed since the start
+    missing = {each.name for each in table if not each.available}
+    return with_gains(table, probe_network([each for each in Ability if each.key in missing]))
 
 
 def back_end_of(table: list[types.HostAbility]) -> BackEnd | None:
-    """Return the load balancer back end that a table names."""
-    row = Ability.BALANCING.row_in(table)
-    return next((each for each in BACK_ENDS if row is not None and each.name == row.back_end), None)
+    """Return the load balancer back end that a table names, or the preferred one of two."""
+    return next((each for each in BACK_ENDS if any(each.name == row.back_end for row in table)), None)
 
 
 def _balancing() -> list[types.HostAbility]:
@@ -62,7 +70,7 @@ def _balancing() -> list[types.HostAbility]:
     return [
         ability.present(working.name)
         if working and version in working.ip_versions
-        else ability.absent(reason, _remedy(f"{kernel_setup.modules_remedy(_NAT_MODULES)} {_RESTART}"))
+        else ability.absent(reason, _remedy(kernel_setup.modules_remedy(_NAT_MODULES)))
         for version, ability in ((4, Ability.BALANCING), (6, Ability.IPV6_BALANCING))
     ]
 

@@ -1,16 +1,180 @@
-"""Decides whether this host can start tasks."""
+"""Decides whether this host can start tasks, and warns before its disk is full.
+
+Only the probes decide, never a task's failure, so a broken image or spec cannot mark the node.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import itertools
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from enum import IntEnum, auto
+from functools import partial
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.host.aio.disk_thread import DiskThread
+from swarmnet.host.aio.ticks import until_tick_s
+from swarmnet.host.system import disk, stalls
+from swarmnet.worker.config import Config
+from swarmnet.worker.orchestrator import disk_users, host_probes
+from swarmnet.worker.orchestrator.host_probes import Cause, Fault
+
+_POLL_S: Final = 5.0
+_POLLS_PER_WRITE: Final = 3
+_RECOVERY_S: Final = 4.0
+"""How long the probes must succeed before a fault ends, which takes two polls."""
+_MARGIN: Final = 1.1
+"""The hysteresis: the warning clears only at this multiple of the limit."""
+_MEASURE_S: Final = 30.0
+_MEASURE_SHARE: Final = 0.02
+"""The largest share of the time that repeated searches for the largest task or volume may take."""
+
 
 class HostHealth:
-    """The verdict of the host's probes. Without probes, the host is always healthy."""
+    """What the supervisor knows of its host. This base has no probes, and is always healthy."""
 
     @property
     def fault(self) -> str:
         """The reason that no task can start; empty if the host is healthy."""
         return ""
 
+    @property
+    def is_stalled(self) -> bool:
+        """True if the fault is a stalled disk, on which a start hangs instead of failing."""
+        return False
+
     async def check(self) -> str:
-        """Probe now, with a deadline, and return `fault`."""
+        """Probe now, with a deadline, and return the fault found. `fault` itself clears only later."""
         return self.fault
+
+
+class _Depth(IntEnum):
+    """How much a round of probes tries. Each depth includes the ones before."""
+
+    LOOK = auto()
+    WRITE = auto()
+    LAUNCH = auto()
+
+
+class ProbedHealth(HostHealth):
+    """The verdict of the host's probes. `changed` is called when `conditions` or `warning` change."""
+
+    def __init__(self, config: Config, changed: Callable[[], None]) -> None:
+        self._config, self._changed = config, changed
+        self._thread = DiskThread(config.state_dir, stalls.STALL_S)
+        self._needs_shims = not (config.docker_host or config.network_only)
+        self._probing = asyncio.Lock()
+        self._checked = -math.inf, ""
+        """When the last round of `check` began, and its result."""
+        self._fault: Fault | None = None
+        self._healthy_since = math.inf
+        self._low: dict[Cause, str] = {}
+        """The limit that space, inodes or both have fallen below."""
+        self._largest = ""
+        self._shortage_changed = asyncio.Event()
+        self.conditions: list[types.NodeCondition] = []
+        self.warning = ""
+
+    @property
+    def fault(self) -> str:
+        return self._fault.reason if self._fault else ""
+
+    @property
+    def is_stalled(self) -> bool:
+        return self._fault is not None and self._fault.cause is Cause.STALL
+
+    async def check(self) -> str:
+        asked_at = time.monotonic()
+        async with self._probing:
+            if self._checked[0] < asked_at:  # starts that fail together share a round
+                self._checked = time.monotonic(), await self._probe(_Depth.LAUNCH)
+            return self._checked[1]
+
+    async def run(self) -> None:
+        """Probe the host until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._follow_largest())
+            for count in itertools.count():
+                async with self._probing:
+                    if self._fault is None:
+                        await self._probe(_Depth.LOOK if count % _POLLS_PER_WRITE else _Depth.WRITE)
+                    else:
+                        await self._probe(
+                            _Depth.LAUNCH if self._fault.cause is Cause.PROCESSES else _Depth.WRITE
+                        )
+                await asyncio.sleep(until_tick_s(_POLL_S))
+
+    async def _probe(self, depth: _Depth) -> str:
+        """Run one round, publish the verdict, and return the reason that this round found."""
+        before, config = (self._low, self._fault), self._config
+        try:
+            self._low, found = await self._thread.run(partial(self._examine_disks, depth))
+            if found is None and depth is _Depth.LAUNCH and self._needs_shims:
+                found = await DiskThread(config.state_dir, math.inf).run(host_probes.try_launch)
+        except OSError as error:
+            found = host_probes.fault_of(error, config.state_dir)
+        if config.network_only:
+            found = None
+        if found is not None:
+            self._fault, self._healthy_since = found, math.inf
+        else:
+            self._healthy_since = min(self._healthy_since, now := time.monotonic())
+            if now - self._healthy_since >= _RECOVERY_S:
+                self._fault = None
+        if (self._low, self._fault) != before:
+            self._shortage_changed.set()
+            self._publish()
+        return found.reason if found else ""
+
+    def _examine_disks(self, depth: _Depth) -> tuple[dict[Cause, str], Fault | None]:
+        """Return the next `_low`, and the first fault of the state and run directories. Blocks."""
+        folder, low = self._config.state_dir, {}
+        room, inodes, margin = disk.room(folder), disk.inodes(folder), _MARGIN if self._low else 1.0
+        if inodes.free < inodes.low * margin:
+            low[Cause.INODES] = f"fewer than {inodes.low} inodes"
+        if room.free_bytes < room.low_bytes * margin and not inodes.are_used_up:
+            low[Cause.SPACE] = f"less than {room.low_bytes >> 20} MiB"
+        try:
+            if not self._config.network_only:
+                writes, recovering = depth >= _Depth.WRITE, self._fault is not None
+                host_probes.probe_state_directory(folder, writes=writes, recovering=recovering)
+                if writes:
+                    host_probes.probe_run_directory(folder := self._config.run_dir)
+        except OSError as error:
+            return low, host_probes.fault_of(error, folder)
+        return low, None
+
+    async def _follow_largest(self) -> None:
+        """Keep `_largest` current while the disk is short. The search is slow, so no report waits for it."""
+        thread, pause_s = DiskThread(self._config.state_dir, math.inf), _MEASURE_S
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause_s if self._low else None):
+                    await self._shortage_changed.wait()
+            self._shortage_changed.clear()
+            began_at, by_files = time.monotonic(), Cause.SPACE not in self._low
+            search = partial(disk_users.describe_largest, self._config.state_dir, by_files=by_files)
+            with suppress(OSError):  # no thread starts, which the probes report
+                self._largest = await thread.run(search) if self._low else ""
+            pause_s = max(_MEASURE_S, (time.monotonic() - began_at) / _MEASURE_SHARE)
+            self._publish()
+
+    def _publish(self) -> None:
+        before, self.conditions, self.warning = (self.conditions, self.warning), [], ""
+        largest = self._largest and f"largest task or volume is {self._largest}"
+        if self._low:
+            limits = " and ".join(self._low.values())
+            self.warning = f"{limits} are free on the disk of {self._config.state_dir}"
+            self.warning += largest and f", where the {largest}"
+        if (fault := self._fault) is not None:
+            remedy = (
+                f"{fault.remedy} The {largest}." if largest and fault.cause in self._low else fault.remedy
+            )
+            kind = types.CONDITION_KIND_CANNOT_RUN_TASKS
+            self.conditions = [types.NodeCondition(kind=kind, subject=f"{fault.reason}\n{remedy}")]
+        if (self.conditions, self.warning) != before:
+            self._changed()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import time
 from collections.abc import Iterable
@@ -13,6 +12,7 @@ from typing import Final
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.core.text.timestamps import duration, stamp
+from swarmnet.host.aio.disk_thread import DiskThread
 from swarmnet.host.system import disk
 
 _PROC: Final = Path("/proc")
@@ -20,9 +20,9 @@ _IDLE: Final = (3, 4)
 """The indices of idle and iowait on the `cpu` line of /proc/stat. The guest columns repeat others."""
 
 
-async def read_health(state_dir: Path, members: Iterable[Rumor]) -> health.NodeHealth:
-    """Return this host's health report. Raise OSError if the state directory is not writable."""
-    sync_s = await asyncio.to_thread(disk.measure_sync_s, state_dir)
+async def read_health(state_dir: Path, members: Iterable[Rumor], thread: DiskThread) -> health.NodeHealth:
+    """Return this host's health report. Raise OSError if the state directory is unwritable or stalled."""
+    sync_s, space = await thread.run(lambda: (disk.measure_sync_s(state_dir), _disk_space(state_dir)))
     return health.NodeHealth(
         disk_sync=duration(sync_s),
         members=[
@@ -36,7 +36,7 @@ async def read_health(state_dir: Path, members: Iterable[Rumor]) -> health.NodeH
         ],
         version=version("swarmnet"),
         clock=stamp(time.time()),
-        disk=_disk_space(state_dir),
+        disk=space,
         use=read_host_use(_PROC),
     )
 

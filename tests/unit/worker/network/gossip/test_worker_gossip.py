@@ -22,6 +22,7 @@ from swarmnet.core.network.gossip.limits import MAX_CONNECTIONS_PER_HOST
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.host.aio.disk_thread import DiskThread
 from swarmnet.worker.network.gossip import syncs
 from swarmnet.worker.network.gossip.datagrams import split_address
 from swarmnet.worker.network.gossip.transport import Gossip
@@ -103,10 +104,12 @@ async def test_leaving_node_is_not_declared_dead(trio: Trio) -> None:
 async def test_health_reports_each_members_version(trio: Trio, tmp_path: Path) -> None:
     trio.nodes["a"].publish(NETWORK, [signed("a", "10.0.1.3")])
     await trio.changes["b"].until(lambda: trio.knows("b", "10.0.1.3"))
-    seen = (await read_health(tmp_path, trio.nodes["b"].members())).members
+    seen = (await read_health(tmp_path, trio.nodes["b"].members(), DiskThread(tmp_path))).members
     assert {each.node_id: each.version for each in seen}["a"] == "1.2.a"
     strange = Rumor("c", trio.addresses["c"], 1, State.ALIVE, meta=b"\x1b[2J")
-    assert [each.version for each in (await read_health(tmp_path, [strange])).members] == [""]
+    assert [
+        each.version for each in (await read_health(tmp_path, [strange], DiskThread(tmp_path))).members
+    ] == [""]
 
 
 async def test_installed_reports_the_held_epochs() -> None:

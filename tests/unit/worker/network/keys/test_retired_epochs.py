@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import threading
 from pathlib import Path
 
 import pytest
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.errors import Internal
 from swarmnet.core.network.keys.derivation import EpochSecret
@@ -53,6 +55,19 @@ async def test_the_record_outlives_the_process_and_the_network_but_not_the_node_
     await first.admit("node", {}, keys("7c"))
     assert await RetiredEpochs(tmp_path / "retired").admit("node", keys("6c"), {}) == keys("")
     assert await RetiredEpochs(tmp_path / "retired").admit("rejoined", keys("1c"), {}) == keys("1c")
+
+
+async def test_a_stalled_disk_stops_no_rotation(tmp_path, monkeypatch):
+    thaw = threading.Event()
+    monkeypatch.setattr("swarmnet.host.system.stalls.SAMPLE_S", 0.01)
+    monkeypatch.setattr("swarmnet.host.aio.disk_thread._PATIENCE_S", 0.02)
+    monkeypatch.setattr("os.fsync", lambda _: thaw.wait(TIMEOUT_S))
+    record = RetiredEpochs(tmp_path / "retired")
+    for offered in (keys("7c"), keys("8c")):
+        assert await record.admit("node", offered, {}) == offered
+        assert "stalled" in record.error
+    assert await record.admit("node", keys("7c"), {}) == keys("")
+    thaw.set()
 
 
 async def test_a_disk_error_stops_no_rotation_and_the_write_is_retried(tmp_path: Path) -> None:

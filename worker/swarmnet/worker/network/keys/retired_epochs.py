@@ -6,9 +6,9 @@ derived from the id, so a host that joins again, or joins another swarm, starts 
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +17,7 @@ import structlog
 from swarmnet.core.errors import Internal
 from swarmnet.core.limits import MAX_NETWORKS
 from swarmnet.core.network.keys.epochs import Epochs, without_retired
+from swarmnet.host.aio.disk_thread import DiskThread
 from swarmnet.host.system.files import replace_file
 
 log = structlog.get_logger()
@@ -32,7 +33,7 @@ class RetiredEpochs:
     """
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self._path, self._disk = path, DiskThread(path.parent)
         self._node_id, self._retired = _load(path)
         self._unsaved = False
         self.refused: dict[str, int] = {}
@@ -71,7 +72,7 @@ class RetiredEpochs:
     async def _save(self) -> None:
         content = json.dumps({"node": self._node_id, "retired": self._retired}).encode()
         try:
-            await asyncio.to_thread(replace_file, self._path, content)
+            await self._disk.run(partial(replace_file, self._path, content))
         except OSError as error:  # refusing to rotate would keep the old key in use
             self.error = f"cannot record retired key epochs: {error}"
         else:

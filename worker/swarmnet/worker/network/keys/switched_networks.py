@@ -5,9 +5,9 @@ The file is JSON: {NETWORK ID: STAGE}. A network that was created encrypted is s
 
 from __future__ import annotations
 
-import asyncio
 import json
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +17,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Internal
 from swarmnet.core.limits import MAX_NETWORKS
 from swarmnet.core.network.encrypting import PHASES, Stage, stage_of
+from swarmnet.host.aio.disk_thread import DiskThread
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.interface import NetworkAssignment
 
@@ -33,7 +34,7 @@ class SwitchedNetworks:
     """
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self._path, self._disk = path, DiskThread(path.parent)
         self._stages = _load(path)
         self._unsaved = False
         self.refused: frozenset[str] = frozenset()
@@ -71,7 +72,7 @@ class SwitchedNetworks:
 
     async def _save(self) -> None:
         try:
-            await asyncio.to_thread(replace_file, self._path, json.dumps(self._stages).encode())
+            await self._disk.run(partial(replace_file, self._path, json.dumps(self._stages).encode()))
         except OSError as error:  # refusing to switch would keep plaintext in use
             self.error = f"cannot record which networks are encrypted: {error}"
         else:

@@ -41,6 +41,8 @@ class FlowArchive:
         """The monotonic time at which each changed history is to be saved."""
         self._writes: dict[str, Future[None]] = {}
         self._failed: set[str] = set()
+        self._saved: set[str] | None = None
+        """The scopes with a file, once listed, so that the data path need not ask a stalled disk."""
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="flow-archive")
 
     def observe(self, scope: str, elements: Mapping[bytes, Flow], skipped: int = 0) -> None:
@@ -102,9 +104,10 @@ class FlowArchive:
         return answer
 
     def scopes(self) -> set[str]:
-        with suppress(OSError):
-            return {each.stem for each in self._folder.glob("*.json")} | self._loaded.keys()
-        return set(self._loaded)
+        if self._saved is None:
+            with suppress(OSError):
+                self._saved = {each.stem for each in self._folder.glob("*.json")} | self._writes.keys()
+        return {*(self._saved or ()), *self._loaded}
 
     def discard(self, scope: str) -> None:
         if self._load(scope) != FlowHistory():
@@ -126,6 +129,7 @@ class FlowArchive:
             del self._loaded[scope]
         if len(former := self.scopes() - in_use) > MAX_FORMER_NETWORKS:
             self._writer.submit(_delete_oldest, list(map(self._path, former)))
+            self._saved = None
 
     def flush(self) -> None:
         """Save all changes, and wait a few seconds for the disk."""
@@ -138,6 +142,8 @@ class FlowArchive:
         return self._folder / Path(f"{scope}.json").name
 
     def _load(self, scope: str) -> FlowHistory:
+        if self._saved is not None and scope not in self._saved:
+            return self._loaded.setdefault(scope, FlowHistory())
         if scope not in self._loaded:
             try:
                 self._loaded[scope] = decode(self._path(scope).read_bytes())
@@ -156,6 +162,8 @@ class FlowArchive:
             self._writes[scope].cancel()
         history = self._loaded[scope]
         data = b"" if history == FlowHistory() else history.encode()
+        if self._saved is not None:
+            (self._saved.add if data else self._saved.discard)(scope)
         self._writes[scope] = self._writer.submit(_write, self._path(scope), data)
 
     def _check_writes(self) -> None:
