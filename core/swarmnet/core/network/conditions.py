@@ -99,6 +99,8 @@ def describe(
     match condition.kind:
         case types.CONDITION_KIND_BLOCKED:
             return _blocked(condition, host, peer, nat, others)
+        case types.CONDITION_KIND_PACKET_LOSS:
+            return packet_loss(f"from {peer} to {host}", "both hosts")
         case types.CONDITION_KIND_LANES_UNUSED if what in _WITHOUT_LANES:
             names = {"host": host, "peer": peer, "ports": condition.subject.partition("\n")[2]}
             reason, fix = (each.format(**names) for each in _WITHOUT_LANES[what])
@@ -128,6 +130,11 @@ def describe(
             fix = f"The sender is probably a removed node that missed the encryption. {STOP_TASKS}"
             return Advice("plaintext", message, "problem", fix)
     return _of_host(condition, host)
+
+
+def packet_loss(where: str, suspects: str) -> Advice:
+    fix = f"Check the link of {suspects} for errors and congestion (`ip -s link`), or drain the faulty host."
+    return Advice("paths", f"packet loss {where}: connections are slow or fail", "problem", fix)
 
 
 def _of_host(condition: types.NodeCondition, host: str) -> Advice:

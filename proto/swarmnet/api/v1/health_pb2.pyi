@@ -296,6 +296,7 @@ class Reach(_message.Message):
     WHOLE_FIELD_NUMBER: _builtins.int
     ROUND_TRIP_FIELD_NUMBER: _builtins.int
     DENIED_BY_POLICY_FIELD_NUMBER: _builtins.int
+    LOSS_PERCENT_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     network: _builtins.str
     """the network's name"""
@@ -313,6 +314,8 @@ class Reach(_message.Message):
     """an unfragmented packet of `mtu` bytes got a reply"""
     denied_by_policy: _builtins.bool
     """not tested: no rule allows ICMP between the two nodes' tasks"""
+    loss_percent: _builtins.int
+    """with `answered`: the share of small packets without a reply. Since 0.7.0"""
     @_builtins.property
     def round_trip(self) -> _duration_pb2.Duration:
         """the shortest round-trip time"""
@@ -331,10 +334,11 @@ class Reach(_message.Message):
         whole: _builtins.bool = ...,
         round_trip: _duration_pb2.Duration | None = ...,
         denied_by_policy: _builtins.bool = ...,
+        loss_percent: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["round_trip", b"round_trip"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "denied_by_policy", b"denied_by_policy", "destination", b"destination", "mtu", b"mtu", "network", b"network", "network_id", b"network_id", "peer_hostname", b"peer_hostname", "peer_node_id", b"peer_node_id", "round_trip", b"round_trip", "source", b"source", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "denied_by_policy", b"denied_by_policy", "destination", b"destination", "loss_percent", b"loss_percent", "mtu", b"mtu", "network", b"network", "network_id", b"network_id", "peer_hostname", b"peer_hostname", "peer_node_id", b"peer_node_id", "round_trip", b"round_trip", "source", b"source", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

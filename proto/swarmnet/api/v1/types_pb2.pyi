@@ -119,6 +119,8 @@ class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conditi
     """No task can start on this node. `subject` is the reason, with the remedy on a second line. Since 0.7.0"""
     CONDITION_KIND_UNKILLABLE_TASK: _ConditionKind.ValueType  # 182
     """processes of the task with the id `subject` outlive SIGKILL. Since 0.7.0"""
+    CONDITION_KIND_PACKET_LOSS: _ConditionKind.ValueType  # 183
+    """many of the peer's probes are lost, but not all. Since 0.7.0"""
 
 class ConditionKind(_ConditionKind, metaclass=_ConditionKindEnumTypeWrapper): ...
 
@@ -155,6 +157,8 @@ CONDITION_KIND_CANNOT_RUN_TASKS: ConditionKind.ValueType  # 181
 """No task can start on this node. `subject` is the reason, with the remedy on a second line. Since 0.7.0"""
 CONDITION_KIND_UNKILLABLE_TASK: ConditionKind.ValueType  # 182
 """processes of the task with the id `subject` outlive SIGKILL. Since 0.7.0"""
+CONDITION_KIND_PACKET_LOSS: ConditionKind.ValueType  # 183
+"""many of the peer's probes are lost, but not all. Since 0.7.0"""
 Global___ConditionKind: _TypeAlias = ConditionKind  # noqa: Y015
 
 class _Transport:

@@ -95,3 +95,11 @@ def test_healthy_host_is_not_blamed_for_a_peer_that_cannot_carry_a_network():
     assert finding.message.startswith("the underlay of w1 leaves 526 bytes")
     (finding,) = mtu_findings(worker(1), healthy)
     assert finding.message.startswith("the path from w2 to w1 (192.0.2.1) leaves 526 bytes")
+
+
+def test_packet_loss_names_the_host_that_the_paths_share():
+    loss = BLOCKED | {"kind": "CONDITION_KIND_PACKET_LOSS", "transport": 0}
+    (one,) = paths(worker(1), worker(2, loss))
+    assert "packet loss from w1" in one.message
+    (both,) = paths(worker(1), worker(2, loss), worker(3, loss))
+    assert "packet loss between w1 and 2 other hosts" in both.message

@@ -24,6 +24,7 @@ class End:
         self.gossips, self.deliveries = True, set()
         self.has_traffic, self.payload_bytes, self.full_size_probes = True, PAYLOAD_BYTES, 0
         self.changes = [self.state]
+        self.lossy, self.probes = [False], 0
 
     @property
     def state(self):
@@ -61,10 +62,13 @@ class Pair:
         if end.has_traffic:
             end.path.note_traffic()
         for probe in end.path.tick(end.interface, alive=other.gossips):
+            end.probes += 1
             end.full_size_probes += bool(probe.size)
             passes = probe.in_udp not in end.drops and probe.size <= end.carries
             if passes and (has_sas or not probe.in_udp) and self.rng.random() >= self.loss:
                 other.inbox.append((bytes(TAG_BYTES) + encode(probe))[: end.payload_bytes])
+        if end.path.loss.is_lossy != end.lossy[-1]:
+            end.lossy.append(end.path.loss.is_lossy)
         end.deliveries.add(end.path.delivery)
         if end.state != end.changes[-1]:
             end.changes.append(end.state)
@@ -260,7 +264,7 @@ def test_a_flapping_underlay_is_followed_ever_more_slowly(seed, name, values):
 
 def test_arbitrary_probes_keep_sizes_within_bounds(seed):
     pair = Pair(seed)
-    assert decode(bytes(PAYLOAD_BYTES - 6)) is None
+    assert decode(bytes(23)) is None
     path = pair.a.path
     for _ in range(500):
         probe = decode(pair.rng.randbytes(PAYLOAD_BYTES))
@@ -281,3 +285,47 @@ def test_a_dead_path_revives_as_soon_as_a_rebooted_peer_hears_it(seed):
     pair.b.path = Path(**pair.b.options, seed=1)
     pair.run(3)
     assert pair.a.path.delivery is Delivery.WORKING
+
+
+@pytest.mark.parametrize("transport", ["plain", "esp", "udp"])
+def test_packet_loss_is_reported_once_and_clears(seed, transport):
+    pair = Pair(seed, encrypted=transport != "plain", may_fall_back=transport != "plain")
+    pair.a.drops = pair.b.drops = {ESP} if transport == "udp" else set()
+    pair.fall_idle().loss = 0.3
+    pair.run(110)
+    assert pair.a.lossy == pair.b.lossy == [False, True]
+    pair.run(300)
+    pair.loss = 0
+    pair.run(35)
+    assert pair.a.lossy == pair.b.lossy == [False, True, False]
+    pair.a.probes = 0
+    pair.run(60)
+    assert pair.a.probes <= {"plain": 17, "esp": 32, "udp": 64}[transport]
+
+
+def test_outages_stalls_restarts_and_fallbacks_are_no_packet_loss(seed):
+    pair = Pair(seed)
+    for _ in range(40):
+        fault = pair.rng.choice(["stall", "restart", {ESP}, {ESP, UDP}])
+        pair.a.running = isinstance(fault, set)
+        pair.a.drops = fault if pair.a.running else set()
+        pair.run(pair.rng.choice([1, 3, 8, 30]))
+        if fault == "restart":
+            pair.a.restart(pair.rng)
+        pair.a.running, pair.a.drops = True, set()
+        pair.run(8)
+    assert pair.a.lossy == pair.b.lossy == [False]
+
+
+def test_unnumbered_probes_show_no_packet_loss(seed):
+    pair = Pair(seed)
+    pair.b.payload_bytes, pair.loss = 29, 0.3
+    pair.run(120)
+    assert pair.a.lossy == [False]
+
+
+def test_heavy_loss_does_not_lower_the_mtu(seed):
+    pair = Pair(seed, loss=0.5)
+    pair.a.interface = pair.b.interface = 1500
+    pair.run(1800)
+    assert {mtu for end in (pair.a, pair.b) for *_, mtu in end.changes} == {0}

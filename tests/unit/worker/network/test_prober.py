@@ -8,11 +8,11 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.dispatcher_pb2 import Assignment
-from swarmnet.core.network.conditions import subject_of
+from swarmnet.core.network.conditions import kind_name, subject_of
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths.path import TICK_S
-from swarmnet.core.network.paths.probe import decode, greeting, headers
+from swarmnet.core.network.paths.probe import HEADER_BYTES, Probe, decode, encode, greeting, headers, tag
 from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.paths.prober import Prober
 from swarmnet.worker.network.paths.traffic import Traffic
@@ -169,3 +169,25 @@ async def test_a_slow_setup_does_not_use_up_the_wait_for_a_tunnel_through_nat(tm
     for seconds, awaited in ((14, {"w2"}), (1, set())):
         await worker.run(seconds, desired=desired)
         assert worker.prober.opening_peers() == awaited
+
+
+@pytest.mark.parametrize(("overflows", "kinds"), [(False, ["packet_loss"]), (True, [])])
+async def test_gaps_are_packet_loss_unless_the_own_socket_overflowed(tmp_path, overflows, kinds):
+    worker, numbers = Worker(tmp_path / "paths.json"), iter(range(1, 255, 2))
+
+    def receive():
+        worker.sockets.overflows += overflows
+        probe = Probe(*[0] * 11)._replace(interface_mtu=1500, number=next(numbers))
+        return [tag(None, "w2", "w1", encrypted=False) + encode(probe)]
+
+    worker.sockets.overflows, worker.sockets.receive = 0, receive
+    await worker.run(10)
+    assert list(map(kind_name, worker.reports[-1])) == kinds
+
+
+async def test_a_full_sending_socket_leaves_no_gap(tmp_path):
+    worker = Worker(tmp_path / "paths.json")
+    worker.sockets.send.return_value = False
+    await worker.run(10)
+    first, *later = (decode(e.args[1][HEADER_BYTES:]).number for e in worker.sockets.send.call_args_list)
+    assert set(later) == {first}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import socket
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
@@ -11,6 +13,7 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit.datapath_cases import remote
 
 from swarmnet.api.v1.dispatcher_pb2 import NetworkService
+from swarmnet.cli.commands.network.connectivity import verdict
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
@@ -96,3 +99,25 @@ async def test_only_pairs_that_the_policy_allows_are_pinged() -> None:
     reaches = (await reachability.test([])).reaches
     results = [(each.destination, each.answered, each.denied_by_policy) for each in reaches]
     assert results == [("127.0.0.9", True, False), ("127.0.0.3", False, True)]
+
+
+@pytest.mark.parametrize(
+    ("passes", "expected"),
+    [
+        (lambda number, size: number % 5 == 0, "packet loss: 80%"),
+        (lambda number, size: size < 1000, "path MTU"),
+        (lambda number, size: number > 0, "ok"),
+    ],
+)
+async def test_packet_loss_is_told_from_a_small_mtu(monkeypatch, passes, expected) -> None:
+    send, numbers = socket.socket.send, itertools.count()
+
+    def send_some(sock, data):
+        if sock.type == socket.SOCK_RAW and not passes(next(numbers), len(data)):
+            raise PermissionError
+        return send(sock, data)
+
+    monkeypatch.setattr(socket.socket, "send", send_some)
+    reachability = Reachability(Sandboxes())
+    reachability.update(desired("net", "task", ("w2", "127.0.0.2")))
+    assert expected in verdict((await reachability.test([])).reaches[0])

@@ -23,6 +23,10 @@ from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.paths.pathmtu import Echo
 
 SMALL_BYTES: Final = 100
+_SCREENING_PINGS: Final = 7
+_MEASURING_PINGS: Final = 25
+_FULL_SIZE_PINGS: Final = (1, 4, 10)
+"""The size of each attempt: so many in all that packet loss does not look like a small MTU."""
 _MAX_CONCURRENT: Final = 64
 _MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
 """IP_MTU and IPV6_MTU of a connected socket: ip(7), ipv6(7)."""
@@ -85,7 +89,7 @@ class Reachability:
         return _pairs(local, network_id, endpoints)
 
     async def _ping(self, pair: Pair) -> health.Reach:
-        """Ping with a small and a full-sized packet. A task that has just exited counts as unanswered."""
+        """Ping with small and full-sized packets. A task that has just exited counts as unanswered."""
         reach = health.Reach(
             network_id=pair.network_id,
             peer_node_id=pair.peer,
@@ -102,12 +106,26 @@ class Reachability:
         except OSError:
             return reach
         with echo:
-            quickest = await echo.round_trip_s(SMALL_BYTES)
-            if quickest is not None:
-                reach.answered = True
-                reach.round_trip.CopyFrom(duration(quickest))
-                reach.whole = await echo.round_trip_s(reach.mtu) is not None
+            await _measure(echo, reach)
         return reach
+
+
+async def _measure(echo: Echo, reach: health.Reach) -> None:
+    """Fill in the results. Loss counts only if it shows in two successive batches of small packets."""
+    first = await echo.ping(SMALL_BYTES, 1)  # alone, for an exact round-trip time
+    first |= await echo.ping(SMALL_BYTES, _SCREENING_PINGS)
+    second = await echo.ping(SMALL_BYTES, _MEASURING_PINGS if echo.count_lost(first) else 0)
+    if not echo.round_trips_s:
+        return
+    reach.answered = True
+    reach.round_trip.CopyFrom(duration(min(echo.round_trips_s.values())))
+    full = set[int]()
+    for count in _FULL_SIZE_PINGS:
+        full |= await echo.ping(reach.mtu, count)
+        if echo.count_lost(full) < len(full):
+            reach.whole = True
+            break
+    reach.loss_percent = 100 * echo.count_lost(second) // _MEASURING_PINGS
 
 
 def _open(source: str, destination: str) -> tuple[Echo, int]:

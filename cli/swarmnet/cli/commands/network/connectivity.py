@@ -61,8 +61,8 @@ def test(
 ) -> None:
     """Test connectivity between tasks on all pairs of nodes, on the given networks or on all.
 
-    Sends a small packet, then an MTU-sized packet that may not be fragmented. The exit status is 2 if one is
-    not answered, or if a running task lacks part of its networking.
+    Sends small packets, then an MTU-sized packet that may not be fragmented. The exit status is 2 if a size
+    is not answered, if there is packet loss, or if a running task lacks part of its networking.
 
     With --service, each node tests every hop that a client uses: the DNS name, the virtual IP, each task and
     the published port. Each failure is shown with a suggested fix.
@@ -125,6 +125,8 @@ def verdict(reach: health_pb2.Reach) -> str:
         return _DENIED
     if not reach.answered:
         return "no answer: run `swarmnet status` to find the cause"
+    if reach.loss_percent:
+        return f"packet loss: {reach.loss_percent}% of small packets got no answer"
     if not reach.whole:
         return f"packets of {reach.mtu} bytes are lost: run `swarmnet status` to see the path MTU"
     return _OK

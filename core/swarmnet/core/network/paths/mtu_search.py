@@ -9,6 +9,8 @@ _IDLE_RECHECK_TICKS: Final = 240
 _SPLITS: Final = 10
 _CONFIRMATIONS: Final = 5
 """The trials in which a size must be the largest to arrive. Fewer would mistake loss for a limit."""
+_COPIES: Final = 4
+"""Further probes of the next larger size in those trials, so that even heavy loss lets one through."""
 _HOLD_TICKS: Final = 40
 _MAX_HOLD_TICKS: Final = 1800
 
@@ -53,6 +55,8 @@ class MtuSearch:
             top = min(top, self.limit)
         self.trial, self._rests_until = self.trial % 0xFFFF + 1, 0
         self._sizes = sorted({min(each // step * step, top) for each in sizes})
+        if self.searching and self._confirmed:
+            return self._sizes + [min(self._low + step, top)] * _COPIES
         return self._sizes
 
     def answer(self, now: int, trial: int, largest: int) -> None:

@@ -1,4 +1,4 @@
-"""The state of the tunnel to one peer: whether it delivers, its MTU, and the fallback to ESP in UDP.
+"""The state of the tunnel to one peer: whether it delivers, its loss and MTU, and the fallback to ESP in UDP.
 
     NONE -> READY      ESP is silent in either direction, although the peer's worker is alive
     READY -> SENDING   the peer hears the probes in UDP, but not the native ones sent with them
@@ -17,9 +17,10 @@ from typing import Final, NamedTuple
 
 from swarmnet.core.network.datapath.desired import Fallback
 from swarmnet.core.network.paths.lanes import Lanes, Offer
+from swarmnet.core.network.paths.loss import LossMeter
 from swarmnet.core.network.paths.mtu_search import MtuSearch
 from swarmnet.core.network.paths.nat_port import NatPort
-from swarmnet.core.network.paths.probe import Probe
+from swarmnet.core.network.paths.probe import Probe, measures_loss
 
 TICK_S: Final = 0.5
 BLOCKED_TICKS: Final = 42
@@ -87,6 +88,7 @@ class Path:
         self.lanes, self.port = Lanes(offer), NatPort(behind_nat=behind_nat)
         self.fallback = Fallback.NONE
         self.search = MtuSearch(1280 if ipv6 else 576, 4 if encrypted else 1, seed % 0xFFFF + 1)
+        self.loss = LossMeter(seed)
         self.peer_mtu = 0
         self.blocked = False
         self.delivery = Delivery.UNKNOWN
@@ -155,6 +157,8 @@ class Path:
             self._heard_size = max(self._heard_size, probe.size)
             return
         self._was_blocked = False
+        if measures_loss(probe):
+            self.loss.hear(now, probe.number)
         if probe.in_udp:
             self._udp_heard_at, self._udp_only = now, min(self._udp_only + 1, _MAX_COUNT)
             is_news = self._udp_only == _UDP_ONLY_PROBES
@@ -196,7 +200,7 @@ class Path:
         # One direction can begin to fail long after the other.
         fresh = self._doubt > 0 and (self._doubt <= _URGENT_TICKS or self._late <= silence <= _URGENT_TICKS)
         urgent = fresh or 0 < self._failing <= _URGENT_TICKS or (search.searching and search.is_due(now))
-        urgent |= now == self._woken_at
+        urgent |= now == self._woken_at or (self.loss.wants_probes and alive and not self._failing)
         if now < self._send_at and not urgent:
             return []
         self._send_at = now + self._period
@@ -220,6 +224,7 @@ class Path:
             self.lanes.offer,
             self.lanes.heard(now) if self.lanes.count else 0,
             now >= self._busy_until,
+            self.loss.take_number(),
         )
         both = self.fallback is not Fallback.NONE and (self._doubt or sending or self._peer_fallen_back)
         small = [probe._replace(in_udp=True), probe] if both else [probe]

@@ -14,9 +14,9 @@ ETHERTYPE: Final = 0x88B5
 TAG_BYTES: Final = 8
 _HEAD: Final = struct.Struct("!II6sHIH")
 HEADER_BYTES: Final = _HEAD.size
-_BODY: Final = struct.Struct("!???BBBHHHHHBBH?")
+_BODY: Final = struct.Struct("!???BBBHHHHHBBH?B")
 PAYLOAD_BYTES: Final = TAG_BYTES + _BODY.size
-_BYTES_OF_0_4: Final = PAYLOAD_BYTES - 5
+_BYTES_OF_0_4: Final = PAYLOAD_BYTES - 6
 _SOURCE_PREFIX: Final = 0x0253
 """Not the endpoints' prefix, so that a probe's source MAC is never an endpoint's."""
 
@@ -39,6 +39,7 @@ class Probe(NamedTuple):
     offer           whether the sender takes lanes (lanes.Offer)
     lanes_heard     the bit mask of the lanes on which the sender hears the receiver
     idle            the sender has had no traffic for the receiver lately; never set before 0.6.0
+    number          counts the ticks in which the sender sent probes, from 1 to 255; 0 before 0.7.0
     """
 
     in_udp: bool
@@ -56,6 +57,12 @@ class Probe(NamedTuple):
     offer: int = 0
     lanes_heard: int = 0
     idle: bool = False
+    number: int = 0
+
+
+def measures_loss(probe: Probe) -> bool:
+    """Report whether this is the one small probe of its tick that uses the same transport as the traffic."""
+    return probe.in_udp == probe.fallen_back and not probe.size and not probe.lane
 
 
 def tag(pair_secret: SecretBytes | None, sender: str, receiver: str, *, encrypted: bool) -> bytes:

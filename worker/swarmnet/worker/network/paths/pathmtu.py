@@ -11,6 +11,7 @@ import os
 import socket
 import struct
 import time
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final, Self
 
@@ -18,7 +19,8 @@ from swarmnet.worker.network.gossip.datagrams import PMTUDISC_PROBE, never_fragm
 from swarmnet.worker.network.netlink.netlink import family_of
 
 ANSWER_S: Final = 0.5
-_TRIES: Final = 3
+_BUFFER_BYTES: Final = 1 << 20
+_MAX_READS: Final = 256
 _HEADER: Final = struct.Struct("!BBHHH")
 _REQUEST: Final = {4: 8, 6: 128}
 _REPLY: Final = {4: 0, 6: 129}
@@ -30,15 +32,19 @@ class Echo:
 
     def __init__(self, source: str, destination: str) -> None:
         self.version = ip_address(destination).version
-        self._destination = destination
         self._id = int.from_bytes(os.urandom(2), "big")
         self._number = 0
+        self._sent_at: dict[int, float] = {}
+        self.round_trips_s: dict[int, float] = {}
+        """The round-trip time of each answered request, by its number. Late replies count too."""
         protocol = socket.IPPROTO_ICMP if self.version == 4 else socket.IPPROTO_ICMPV6
         self._socket = socket.socket(family_of(destination), socket.SOCK_RAW, protocol)
         try:
             self._socket.setblocking(False)
             never_fragment(self._socket, PMTUDISC_PROBE)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER_BYTES)
             self._socket.bind((source, 0))
+            self._socket.connect((destination, 0))  # or the replies of all other hosts would fill its buffer
         except OSError:
             self._socket.close()
             raise
@@ -49,30 +55,41 @@ class Echo:
     def __exit__(self, *_: object) -> None:
         self._socket.close()
 
-    async def answered(self, size: int) -> bool:
-        """Report whether any of a few echo requests of `size` bytes gets a reply."""
-        return await self.round_trip_s(size) is not None
+    async def ping(self, size: int, count: int) -> set[int]:
+        """Send `count` requests of `size` bytes, wait briefly for all replies, and return their numbers."""
+        numbers = set()
+        for _ in range(count):
+            self._number += 1
+            numbers.add(self._number)
+            request, began = self._request(size), time.perf_counter()
+            with suppress(OSError):  # too large for the interface, or no route
+                self._socket.send(request)
+                self._sent_at[self._number] = began
+        self._read()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ANSWER_S):
+                while not numbers.isdisjoint(self._sent_at):
+                    await self._wait_until_readable()
+                    self._read()
+        self._read()  # a busy worker reaches the timeout with replies unread
+        return numbers
 
-    async def round_trip_s(self, size: int) -> float | None:
-        """Return the round-trip time of the first answered echo request of a few, or None."""
-        for _ in range(_TRIES):
-            self._number = self._number % 0xFFFF + 1
-            began = time.perf_counter()
-            try:
-                self._socket.sendto(self._request(size), (self._destination, 0))
-                async with asyncio.timeout(ANSWER_S):
-                    await self._reply()
-            except OSError:  # too large for the interface, no route, or a timeout
-                continue
-            return time.perf_counter() - began
-        return None
+    def count_lost(self, numbers: set[int]) -> int:
+        return len(numbers - self.round_trips_s.keys())
 
-    async def _reply(self) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            packet, (address, *_) = await loop.sock_recvfrom(self._socket, 65535)
-            if address == self._destination and self._is_reply(packet):
-                return
+    async def _wait_until_readable(self) -> None:
+        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._socket.fileno(), readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(self._socket.fileno())
+
+    def _read(self) -> None:
+        with suppress(OSError):  # nothing more to read, or an ICMP error
+            for _ in range(_MAX_READS):
+                if (number := self._number_of_reply(self._socket.recv(128))) in self._sent_at:
+                    self.round_trips_s[number] = time.perf_counter() - self._sent_at.pop(number)
 
     def _request(self, size: int) -> bytes:
         body = bytes(size - _IP_BYTES[self.version] - _HEADER.size)
@@ -81,12 +98,13 @@ class Echo:
             return head + body  # the kernel adds the checksum
         return _HEADER.pack(_REQUEST[4], 0, _checksum(head + body), self._id, self._number) + body
 
-    def _is_reply(self, packet: bytes) -> bool:
+    def _number_of_reply(self, packet: bytes) -> int:
+        """Return the number of the request that a packet answers, or 0."""
         start = 4 * (packet[0] & 15) if self.version == 4 and packet else 0
         if len(packet) < start + _HEADER.size:
-            return False
+            return 0
         kind, _, _, id_, number = _HEADER.unpack_from(packet, start)
-        return (kind, id_, number) == (_REPLY[self.version], self._id, self._number)
+        return int(number) if (kind, id_) == (_REPLY[self.version], self._id) else 0
 
 
 def _checksum(data: bytes) -> int:

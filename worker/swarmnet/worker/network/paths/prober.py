@@ -195,11 +195,7 @@ class Prober:
         if self._inputs is not None and await self._binding.tick(self._by_tag, self._sockets):
             self._wake()
         changed = await self._refresh()
-        for payload in self._sockets.receive():
-            if (sender := self._by_tag.get(payload[:TAG_BYTES])) and (probe := decode(payload)):
-                sender.path.receive(probe)
-            else:
-                self.greetings.receive(payload, self._ticks)
+        self._receive()
         usable = {device: each for device, each in self._carriers.items() if device in self._listening}
         if self.greetings.tick(self._ticks, usable, self._sockets):
             self._wake()
@@ -215,10 +211,22 @@ class Prober:
             if 0 < tunnel.opens_by < math.inf and not self._is_worth_waiting_for(tunnel):
                 tunnel.opens_by = 0
                 self._wake()
-            if (state := (path.blocked, path.findings, path.lanes.obstacle)) != tunnel.published:
+            state = path.blocked, path.findings, path.lanes.obstacle, path.loss.is_lossy
+            if state != tunnel.published:
                 tunnel.published, changed = state, True
         if changed:
             self._publish()
+
+    def _receive(self) -> None:
+        overflows = self._sockets.overflows
+        for payload in self._sockets.receive():
+            if (sender := self._by_tag.get(payload[:TAG_BYTES])) and (probe := decode(payload)):
+                sender.path.receive(probe)
+            else:
+                self.greetings.receive(payload, self._ticks)
+        if self._sockets.overflows != overflows:  # a full socket drops the newest frames
+            for tunnel in self._tunnels.values():
+                tunnel.path.loss.excuse_gap()
 
     def _is_worth_waiting_for(self, tunnel: Tunnel) -> bool:
         id_ = tunnel.peer.node_id

@@ -30,6 +30,7 @@ log = structlog.get_logger()
 _SO_NO_CHECK, _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 11, 32, 33
 _IP_XFRM_POLICY, _IPV6_XFRM_POLICY, _UDP_NO_CHECK6_TX = 17, 35, 101
 _SOL_PACKET, _PACKET_IGNORE_OUTGOING, _EVERY_PROTOCOL = 263, 23, socket.htons(3)
+_PACKET_STATISTICS: Final = 6
 _IPV4_WITHOUT_OPTIONS: Final = 0x45
 _POLICY_INFO_BYTES: Final = 168
 _BUFFER_BYTES: Final = 1 << 23
@@ -67,6 +68,8 @@ class ProbeSockets:
         self._mappings: Mappings | None = None
         self._tap: socket.socket | None = None
         self._last_error = ""
+        self.overflows = 0
+        """The number of times that `receive` found that a full socket had dropped frames."""
 
     async def listen(self, devices: Collection[Device]) -> frozenset[Device]:
         """Receive on exactly these devices, and return those on which that is possible."""
@@ -101,9 +104,10 @@ class ProbeSockets:
                 for _ in range(_MAX_READS):
                     payloads.append(receiver.recv(PAYLOAD_BYTES))
             except BlockingIOError:
-                continue
+                pass
             except OSError:  # the device went down or was replaced
                 self._broken.add(receiver)
+            self.overflows += any(receiver.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8)[4:])  # tp_drops
         return payloads
 
     async def sources(self, *, is_wanted: bool) -> list[tuple[bytes, bytes]] | None:
@@ -142,8 +146,11 @@ class ProbeSockets:
             return {}
         return self._mappings.take()
 
-    def send(self, sender: Sender, datagram: bytes, destination: tuple[str, int]) -> None:
-        """Send a datagram. A refusal by the host's firewall or routes is a loss, which the peer reports."""
+    def send(self, sender: Sender, datagram: bytes, destination: tuple[str, int]) -> bool:
+        """Send a datagram, and return False if this host lacked a socket or buffer space for it.
+
+        A refusal by the host's firewall or routes is a loss, which the peer reports.
+        """
         sock = self._senders.get(sender)
         try:
             if sock is None:
@@ -152,6 +159,8 @@ class ProbeSockets:
         except OSError as error:
             if sock is None:
                 self._warn(error)
+            return sock is not None and error.errno not in (errno.EAGAIN, errno.ENOBUFS, errno.ENOMEM)
+        return True
 
     def keep_senders(self, senders: Collection[Sender]) -> None:
         _close_all([self._senders.pop(each) for each in self._senders.keys() - senders])

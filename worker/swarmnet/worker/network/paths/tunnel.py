@@ -102,12 +102,15 @@ class Tunnel:
                 in_udp = self.encap or probe.in_udp
                 added = wire.overhead(ipv6=":" in address, encrypted=self.encrypted, in_udp=in_udp)
                 datagram = datagram.ljust(probe.size - added, b"\0")
-            sockets.send(sender, datagram, (address, carrier.port))
+            if not sockets.send(sender, datagram, (address, carrier.port)) and wire.measures_loss(probe):
+                self.path.loss.reuse_number()
 
     def conditions(self, *, expects_probes: bool) -> Iterator[types.NodeCondition]:
-        """Yield the blocked transports, or else the use of the fallback and the lanes that are unused."""
+        """Yield the blocked transports, or else packet loss, the use of the fallback and unused lanes."""
         peer, fallback = self.peer, self.path.fallback
         if not (self.path.blocked and self.carriers and expects_probes):
+            if self.path.loss.is_lossy and self.carriers and not self.path.blocked:
+                yield condition(types.CONDITION_KIND_PACKET_LOSS, peer)
             if fallback is Fallback.SENDING:
                 yield condition(types.CONDITION_KIND_ESP_IN_UDP, peer)
             if self.path.lanes.obstacle and self.lane_carrier:
