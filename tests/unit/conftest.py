@@ -77,6 +77,7 @@ _TIMEOUTS: Final = {
     "worker.orchestrator.process.exec_process": "EXECUTION_TIMEOUT_S",
     "worker.orchestrator.process.private_watch": "EXECUTION_TIMEOUT_S",
     "worker.orchestrator.process.shims": "_TIMEOUT_S KILL_MARGIN_S",
+    "worker.orchestrator.slow_work": "_STALL_S",
     "worker.orchestrator.supervisor": "_STUCK_START_S",
     "worker.plugins.client": "_ANSWER_S",
     "worker.plugins.docker_networks": "_GATEWAY_TIMEOUT_S _NAME_TIMEOUT_S",

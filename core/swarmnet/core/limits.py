@@ -136,6 +136,8 @@ MAX_APPLIED_WAIT_S: Final = 3600.0
 POLICY_WAIT_S: Final = 5.0
 """The time in which ConfirmPolicy asks a node again: it may be reconnecting, or retrying a failed step."""
 NODE_QUERY_TIMEOUT_S: Final = 8.0
+DISK_WORK_TIMEOUT_S: Final = 3600.0
+"""The longest wait for a live worker to measure or delete images or a volume."""
 EXECUTION_TIMEOUT_S: Final = 6.0
 """The timeout of a one-shot command in a task, short enough for the node to answer the query in time."""
 EXECUTION_BYTES: Final = 1024 * 1024

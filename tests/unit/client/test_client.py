@@ -396,6 +396,17 @@ async def test_default_deadline_outlasts_a_requested_wait(timeout: Any, deadline
     assert [before <= each - deadline_s <= time.monotonic() for each in left] == [True, True]
 
 
+@pytest.mark.parametrize(("timeout_s", "work_s"), [(None, 3600), (10, 0)])
+def test_a_prune_waits_long_for_its_result_but_not_for_a_manager(timeout_s, work_s) -> None:
+    class Blocking(BlockingClient):
+        def _attempt(self, retry: tries.RetryState) -> bytes:
+            assert retry.work_s == work_s
+            assert retry.ends_at <= time.monotonic() + 10
+            return b""
+
+    Blocking(["unix:x"]).PruneImages(control.PruneImagesRequest(), timeout_s)
+
+
 def test_explicit_page_size_returns_a_single_page() -> None:
     tokens = ["more", ""]
 

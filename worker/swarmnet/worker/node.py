@@ -348,7 +348,9 @@ class Worker:
         """List, load or remove images in this host's image store, in a swarm or not."""
         if self._member is not None:
             return await self._member.executor.image_service.manage(question)
-        if isinstance(self._state, _Leaving) and question != ImagesQuestion():
+        if isinstance(self._state, _Leaving) and question != ImagesQuestion(
+            without_sizes=question.without_sizes
+        ):
             raise FailedPrecondition(
                 "cannot change images: this node is leaving its swarm, and tasks may still use them",
                 hint="Run `swarmnet swarm leave --worker` to finish leaving, then try again.",

@@ -809,8 +809,11 @@ class Question(_message.Message):
     HOPS_FIELD_NUMBER: _builtins.int
     FLOWS_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
+    IS_DISK_WORK_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """copied into the Answer"""
+    is_disk_work: _builtins.bool
+    """the manager waits while answers with `in_progress` arrive. Since 0.7.0"""
     @_builtins.property
     def encryption(self) -> _encryption_pb2.EncryptionQuestion: ...
     @_builtins.property
@@ -854,10 +857,11 @@ class Question(_message.Message):
         hops: _health_pb2.HopsQuestion | None = ...,
         flows: _flows_pb2.FlowsQuestion | None = ...,
         applied: Global___AppliedQuestion | None = ...,
+        is_disk_work: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "is_disk_work", b"is_disk_work", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_question: _TypeAlias = _typing.Literal["encryption", "probe", "logs", "execution", "usage", "volumes", "images", "exec", "health", "reach", "hops", "flows", "applied"]  # noqa: Y015
     _WhichOneofArgType_question: _TypeAlias = _typing.Literal["question", b"question"]  # noqa: Y015
@@ -884,11 +888,14 @@ class Answer(_message.Message):
     FLOWS_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    IN_PROGRESS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     error: _builtins.str
     """why the question could not be answered"""
     cause: _builtins.str
     """with `error`: UNKNOWN_QUESTION, OLDER_MANAGER, SESSION_LIMIT or empty. Since 0.6.0"""
+    in_progress: _builtins.bool
+    """only for `is_disk_work`: the real answer follows. Since 0.7.0"""
     @_builtins.property
     def encryption(self) -> _encryption_pb2.NodeEncryption: ...
     @_builtins.property
@@ -933,10 +940,11 @@ class Answer(_message.Message):
         flows: _flows_pb2.NodeFlows | None = ...,
         applied: Global___AppliedAnswer | None = ...,
         cause: _builtins.str = ...,
+        in_progress: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "cause", b"cause", "encryption", b"encryption", "error", b"error", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "cause", b"cause", "encryption", b"encryption", "error", b"error", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "in_progress", b"in_progress", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cswarmnet/api/v1/images.proto\x12\x0fswarmnet.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"|\n\x0eImagesQuestion\x12\x0e\n\x06remove\x18\x01 \x01(\t\x12.\n\x07portion\x18\x02 \x01(\x0b\x32\x1d.swarmnet.api.v1.ImagePortion\x12*\n\x05prune\x18\x03 \x01(\x0b\x32\x1b.swarmnet.api.v1.ImagePrune\"\x19\n\nImagePrune\x12\x0b\n\x03\x61ll\x18\x01 \x01(\x08\"Y\n\x0cPrunedImages\x12\r\n\x05names\x18\x01 \x03(\t\x12\x17\n\x0freclaimed_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x10\n\x08hostname\x18\x04 \x01(\t\"\x8d\x01\n\nNodeImages\x12&\n\x06images\x18\x01 \x03(\x0b\x32\x16.swarmnet.api.v1.Image\x12(\n\x04load\x18\x02 \x01(\x0b\x32\x1a.swarmnet.api.v1.ImageLoad\x12-\n\x06pruned\x18\x03 \x01(\x0b\x32\x1d.swarmnet.api.v1.PrunedImages\"\xac\x01\n\x05Image\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12-\n\tloaded_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07node_id\x18\x05 \x01(\t\x12\x10\n\x08hostname\x18\x06 \x01(\t\x12\r\n\x05tasks\x18\x07 \x03(\t\x12\x14\n\x0cshared_bytes\x18\x08 \x01(\x04\"i\n\x0cImagePortion\x12\x0f\n\x07load_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x12\x0c\n\x04last\x18\x04 \x01(\x08\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x0e\n\x06origin\x18\x06 \x01(\t\"I\n\tImageLoad\x12\x10\n\x08received\x18\x01 \x01(\x04\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\x12\r\n\x05names\x18\x03 \x03(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\tB\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cswarmnet/api/v1/images.proto\x12\x0fswarmnet.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x94\x01\n\x0eImagesQuestion\x12\x0e\n\x06remove\x18\x01 \x01(\t\x12.\n\x07portion\x18\x02 \x01(\x0b\x32\x1d.swarmnet.api.v1.ImagePortion\x12*\n\x05prune\x18\x03 \x01(\x0b\x32\x1b.swarmnet.api.v1.ImagePrune\x12\x16\n\rwithout_sizes\x18\xb4\x01 \x01(\x08\"\x19\n\nImagePrune\x12\x0b\n\x03\x61ll\x18\x01 \x01(\x08\"Y\n\x0cPrunedImages\x12\r\n\x05names\x18\x01 \x03(\t\x12\x17\n\x0freclaimed_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x10\n\x08hostname\x18\x04 \x01(\t\"\x8d\x01\n\nNodeImages\x12&\n\x06images\x18\x01 \x03(\x0b\x32\x16.swarmnet.api.v1.Image\x12(\n\x04load\x18\x02 \x01(\x0b\x32\x1a.swarmnet.api.v1.ImageLoad\x12-\n\x06pruned\x18\x03 \x01(\x0b\x32\x1d.swarmnet.api.v1.PrunedImages\"\xac\x01\n\x05Image\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12-\n\tloaded_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07node_id\x18\x05 \x01(\t\x12\x10\n\x08hostname\x18\x06 \x01(\t\x12\r\n\x05tasks\x18\x07 \x03(\t\x12\x14\n\x0cshared_bytes\x18\x08 \x01(\x04\"i\n\x0cImagePortion\x12\x0f\n\x07load_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x12\x0c\n\x04last\x18\x04 \x01(\x08\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x0e\n\x06origin\x18\x06 \x01(\t\"I\n\tImageLoad\x12\x10\n\x08received\x18\x01 \x01(\x04\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\x12\r\n\x05names\x18\x03 \x03(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\tB\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,18 +33,18 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'swarmnet.api.v1.images_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\025swarmnet/api/v1;apiv1'
-  _globals['_IMAGESQUESTION']._serialized_start=82
-  _globals['_IMAGESQUESTION']._serialized_end=206
-  _globals['_IMAGEPRUNE']._serialized_start=208
-  _globals['_IMAGEPRUNE']._serialized_end=233
-  _globals['_PRUNEDIMAGES']._serialized_start=235
-  _globals['_PRUNEDIMAGES']._serialized_end=324
-  _globals['_NODEIMAGES']._serialized_start=327
-  _globals['_NODEIMAGES']._serialized_end=468
-  _globals['_IMAGE']._serialized_start=471
-  _globals['_IMAGE']._serialized_end=643
-  _globals['_IMAGEPORTION']._serialized_start=645
-  _globals['_IMAGEPORTION']._serialized_end=750
-  _globals['_IMAGELOAD']._serialized_start=752
-  _globals['_IMAGELOAD']._serialized_end=825
+  _globals['_IMAGESQUESTION']._serialized_start=83
+  _globals['_IMAGESQUESTION']._serialized_end=231
+  _globals['_IMAGEPRUNE']._serialized_start=233
+  _globals['_IMAGEPRUNE']._serialized_end=258
+  _globals['_PRUNEDIMAGES']._serialized_start=260
+  _globals['_PRUNEDIMAGES']._serialized_end=349
+  _globals['_NODEIMAGES']._serialized_start=352
+  _globals['_NODEIMAGES']._serialized_end=493
+  _globals['_IMAGE']._serialized_start=496
+  _globals['_IMAGE']._serialized_end=668
+  _globals['_IMAGEPORTION']._serialized_start=670
+  _globals['_IMAGEPORTION']._serialized_end=775
+  _globals['_IMAGELOAD']._serialized_start=777
+  _globals['_IMAGELOAD']._serialized_end=850
 # @@protoc_insertion_point(module_scope)

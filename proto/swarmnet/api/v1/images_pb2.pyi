@@ -32,8 +32,11 @@ class ImagesQuestion(_message.Message):
     REMOVE_FIELD_NUMBER: _builtins.int
     PORTION_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
+    WITHOUT_SIZES_FIELD_NUMBER: _builtins.int
     remove: _builtins.str
     """an image to remove first; fails while a task uses it"""
+    without_sizes: _builtins.bool
+    """list the images without measuring them. Since 0.7.0"""
     @_builtins.property
     def portion(self) -> Global___ImagePortion:
         """the next chunk of an archive; the response then has only `load`"""
@@ -48,10 +51,11 @@ class ImagesQuestion(_message.Message):
         remove: _builtins.str = ...,
         portion: Global___ImagePortion | None = ...,
         prune: Global___ImagePrune | None = ...,
+        without_sizes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["portion", b"portion", "prune", b"prune"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["portion", b"portion", "prune", b"prune", "remove", b"remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["portion", b"portion", "prune", b"prune", "remove", b"remove", "without_sizes", b"without_sizes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,10 +6,12 @@ import errno
 import os
 import shutil
 import subprocess
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
 from swarmnet.core.errors import InUse
+from swarmnet.host.system import disk
 from swarmnet.worker.orchestrator.process.private import mount_table, unescape_path
 
 
@@ -45,3 +47,27 @@ def sweep_tree(folder: Path) -> None:
     with suppress(OSError):
         if not mount_in(folder):
             shutil.rmtree(folder, ignore_errors=True)
+
+
+def rename_unless_full(folder: Path, target: Path) -> bool:
+    """Rename a directory, or return False if the disk has no room even for the new name."""
+    try:
+        folder.rename(target)
+    except OSError as error:
+        if not disk.is_full(error):
+            raise
+        return False
+    return True
+
+
+def reclaimable_bytes(folder: Path) -> int:
+    """Return the size of the files that `sweep_tree` would free: those without a hard link elsewhere."""
+    size, links = 0, Counter[int]()
+    with suppress(OSError, RecursionError):
+        for parent, _, names in () if mount_in(folder) else os.walk(folder):
+            for status in (os.lstat(f"{parent}/{name}") for name in names):
+                links[status.st_ino] += 1
+                if links[status.st_ino] == status.st_nlink:
+                    size += status.st_size
+                    del links[status.st_ino]
+    return size

@@ -23,7 +23,7 @@ from swarmnet.api.v1 import volumes_pb2 as volumes
 from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
 from swarmnet.core.compat import wording
 from swarmnet.core.errors import Cause, SwarmnetError
-from swarmnet.core.limits import NODE_QUERY_TIMEOUT_S
+from swarmnet.core.limits import DISK_WORK_TIMEOUT_S, NODE_QUERY_TIMEOUT_S
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.core.network.stray_plaintext import Sender
 from swarmnet.core.text.timestamps import stamp
@@ -86,11 +86,12 @@ async def answer(question: dispatcher.Question, kernel: Kernel, handlers: QueryH
     The timeout is the manager's, so that a query stuck on a disk or engine does not keep its slot.
     """
     reply = dispatcher.Answer(id=question.id)
+    limit_s = DISK_WORK_TIMEOUT_S if question.is_disk_work else NODE_QUERY_TIMEOUT_S
     try:
-        async with asyncio.timeout(NODE_QUERY_TIMEOUT_S):
+        async with asyncio.timeout(limit_s):
             await _dispatch(question, reply, kernel, handlers)
     except TimeoutError:
-        reply.error = f"this node could not answer within {NODE_QUERY_TIMEOUT_S:g} s"
+        reply.error = f"this node could not answer within {limit_s:g} s"
     except SwarmnetError as error:
         reply.error, reply.cause = str(error), error.details.get("cause", "")
     except OSError as error:

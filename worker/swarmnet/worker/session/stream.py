@@ -56,6 +56,8 @@ _MOVED_HINT: Final = "If all managers have moved, run `swarmnet swarm reconnect 
 _CLOSED_HINT: Final = "The manager may be stopped or locked: run `swarmnet info` on its host"
 
 Answering: TypeAlias = Callable[[dispatcher.Question], Coroutine[Any, Any, dispatcher.Answer]]
+_PROGRESS_S: Final = 1.0
+"""The time between reports that a query is still in progress."""
 _MAX_NOTICES: Final = 64
 
 
@@ -453,6 +455,19 @@ class _Queries:
         self._ready.clear()
 
     async def _run(self, question: dispatcher.Question) -> None:
-        answer = await self._answer(question)  # `answers` may replace the list meanwhile
+        reporting = Jobs()
+        if question.is_disk_work:
+            reporting.start(self._report_progress(question.id))
+        try:
+            self._send(await self._answer(question))
+        finally:
+            reporting.cancel_nowait()
+
+    async def _report_progress(self, question_id: int) -> None:
+        while True:
+            await asyncio.sleep(_PROGRESS_S)
+            self._send(dispatcher.Answer(id=question_id, in_progress=True))
+
+    def _send(self, answer: dispatcher.Answer) -> None:
         self._ready.append(answer)
         self._wake()

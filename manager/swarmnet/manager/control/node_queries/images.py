@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -26,9 +26,12 @@ class ImageHandlers(HandlerGroup):
     async def ListImages(
         self, request: control.ListImagesRequest, context: object
     ) -> control.ListImagesResponse:
+        return await self._list_images(request.nodes, without_sizes=False)
+
+    async def _list_images(self, nodes: Sequence[str], *, without_sizes: bool) -> control.ListImagesResponse:
         response = control.ListImagesResponse()
-        question = dispatcher.Question(images=ImagesQuestion())
-        answers = await self._context.ask(target_node_ids(self._store.state, request.nodes), question)
+        question = dispatcher.Question(images=ImagesQuestion(without_sizes=without_sizes), is_disk_work=True)
+        answers = await self._context.ask(target_node_ids(self._store.state, nodes), question)
         for node_id, answer in answers.items():
             hostname, users = self._hostname(node_id), uses_on(self._store.state, node_id, _image_of)
             if answer.error:
@@ -42,7 +45,7 @@ class ImageHandlers(HandlerGroup):
 
     async def RemoveImage(self, request: control.ImageRequest, context: object) -> control.RemoveResponse:
         nodes = [request.node] if request.node else []
-        listed = await self.ListImages(control.ListImagesRequest(nodes=nodes), context)
+        listed = await self._list_images(nodes, without_sizes=True)
         images = [each for each in listed.images if refers_to(request.ref, each.name)]
         if not images:
             image_id = complete_id(request.ref, (each.id for each in listed.images))
@@ -61,7 +64,10 @@ class ImageHandlers(HandlerGroup):
         for name in sorted({each.name for each in images}):
             holders = {each.node_id: each.hostname for each in images if each.name == name}
             answers = await self._context.ask(
-                holders, dispatcher.Question(images=ImagesQuestion(remove=name))
+                holders,
+                dispatcher.Question(
+                    images=ImagesQuestion(remove=name, without_sizes=True), is_disk_work=True
+                ),
             )
             errors += [f"{holders[id_]}: {answer.error}" for id_, answer in answers.items() if answer.error]
         failures = [f"image {request.ref} was not removed from {'; '.join(errors)}"] if errors else []
@@ -88,7 +94,9 @@ class ImageHandlers(HandlerGroup):
         self, request: control.PruneImagesRequest, context: object
     ) -> control.PruneImagesResponse:
         response = control.PruneImagesResponse()
-        question = dispatcher.Question(images=ImagesQuestion(prune=ImagePrune(all=request.all)))
+        question = dispatcher.Question(
+            images=ImagesQuestion(prune=ImagePrune(all=request.all)), is_disk_work=True
+        )
         node_ids = set(target_node_ids(self._store.state, request.nodes))
         answers = await self._context.ask(sorted(node_ids, key=self._hostname), question)
         for node_id, answer in answers.items():

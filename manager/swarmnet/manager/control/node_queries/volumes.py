@@ -140,7 +140,7 @@ def _describe(
 
 
 def _question(remove: str = "") -> dispatcher.Question:
-    return dispatcher.Question(volumes=VolumesQuestion(remove=remove))
+    return dispatcher.Question(volumes=VolumesQuestion(remove=remove), is_disk_work=bool(remove))
 
 
 def target_node_ids(state: State, named: Sequence[str]) -> list[str]:

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shutil
 import subprocess
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from tarfile import LNKTYPE
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from tests.unit.image_layouts import Layer, Layout, file, folder, link
 
+from swarmnet.api.v1.images_pb2 import ImagesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse
 from swarmnet.host.registry import jobs
+from swarmnet.worker.orchestrator import slow_work
 from swarmnet.worker.orchestrator.images import leftovers, merged, oci
+from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process import volumes
 from swarmnet.worker.threads import Threads
@@ -80,8 +85,9 @@ async def test_ten_releases_take_little_more_space_than_one(store: ImageStore, d
         await store.sweep()
         used.append(shutil.disk_usage(disk).used)
     assert used[-1] < 1.2 * used[0]
-    assert store.disk_usage() == pytest.approx(used[-1], rel=0.1)
     assert all(4 * MIB < each.shared_bytes < each.size_bytes < used[0] for each in store.stored())
+    store.release("task")
+    assert (await store.prune(loaded=True))[1] == pytest.approx(used[-1], rel=0.1)
 
 
 async def test_images_with_common_layers_unpack_together(store: ImageStore, disk: Path) -> None:
@@ -207,3 +213,24 @@ async def test_leftovers_are_deleted_unless_a_worker_is_writing(store: ImageStor
         assert left.exists()
     await store.sweep()
     assert (left.exists(), os.listdir(blobs)) == (False, ["new"])
+
+
+async def test_removal_needs_no_room_for_a_new_name(store: ImageStore, disk: Path, monkeypatch) -> None:
+    named = volumes.NamedVolumes(disk / "volumes")
+    folders = add(store, "app", [file("a")]), named.make("data", {})
+    monkeypatch.setattr(Path, "rename", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    assert (await store.prune(loaded=True))[0] == ["app"]
+    assert named.mark_removed("data", lambda: False)
+    assert not any(map(os.path.exists, folders))
+
+
+async def test_removal_on_a_stalled_disk_fails(store: ImageStore, monkeypatch) -> None:
+    add(store, "app", [file("a")])
+    thawed = threading.Event()
+    for name in "rename", "utime":
+        monkeypatch.setattr(os, name, lambda *_: thawed.wait())
+    for name in "_PAUSE_S", "_STALL_S":
+        monkeypatch.setattr(slow_work, name, 0.01)
+    with pytest.raises(FailedPrecondition, match="has stalled"):
+        await ImageService(store, AsyncMock()).manage(ImagesQuestion(remove="app"))
+    thawed.set()

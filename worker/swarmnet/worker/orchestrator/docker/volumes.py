@@ -16,6 +16,7 @@ from swarmnet.api.v1.types_pb2 import MOUNT_TYPE_BIND, Mount
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.orchestrator.mounts import FILE_SYSTEMS
 from swarmnet.worker.orchestrator.docker.client import Engine, translate_errors, untyped
+from swarmnet.worker.orchestrator.slow_work import wait_unless_stalled
 
 _TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 1.0
@@ -46,7 +47,8 @@ class EngineVolumes:
         if not any(each["Name"] == name for each in await self._list()):
             return False
         with translate_errors():
-            await untyped(DockerVolume)(self._engine, name).delete(force="false")
+            removal = untyped(DockerVolume)(self._engine, name).delete(force="false")
+            await wait_unless_stalled(removal, self._engine.version, "the Docker engine")
         return True
 
     async def local_names(self) -> list[str] | None:

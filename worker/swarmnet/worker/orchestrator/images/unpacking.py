@@ -53,10 +53,17 @@ def layer_sizes(root: Path) -> dict[str, int]:
     return {each: _size(Path(each)) for each in layers_of(str(root))}
 
 
+def saved_size(entry: Path) -> int:
+    """Return the recorded bytes on disk of a directory of the cache, or 0 if it was never measured."""
+    with suppress(OSError, ValueError):
+        return int((entry / _SIZE).read_bytes())
+    return 0
+
+
 def _size(layer: Path) -> int:
     """Return a layer's bytes on disk, which are measured once and saved next to it."""
-    with suppress(FileNotFoundError, ValueError):
-        return int(layer.with_name(_SIZE).read_bytes())
+    if saved := saved_size(layer.parent):
+        return saved
     paths = (f"{folder}/{name}" for folder, folders, files in os.walk(layer) for name in (*folders, *files))
     size = 512 * sum({each.st_ino: each.st_blocks for each in map(os.lstat, paths)}.values())
     with suppress(OSError):  # listing images must work on a full disk

@@ -18,7 +18,7 @@ from swarmnet.core.errors import InUse
 from swarmnet.host.system.files import make_folder, replace_file, sync_folder
 from swarmnet.host.system.libc import syncfs
 from swarmnet.worker.orchestrator.images import merged
-from swarmnet.worker.orchestrator.removal import check_unmounted, sweep_tree
+from swarmnet.worker.orchestrator.removal import check_unmounted, remove_tree, rename_unless_full, sweep_tree
 
 _REMOVED: Final = ".removed-"
 """The name prefix of a volume that awaits deletion. Real volume names begin with a letter or digit."""
@@ -95,7 +95,8 @@ class NamedVolumes:
             check_unmounted(self.folder / name, f"volume {name}")
             for each in _staging(self.folder / name):
                 shutil.rmtree(each, ignore_errors=True)
-            (self.folder / name).rename(self.folder / f"{_REMOVED}{secrets.token_hex(8)}")
+            if not rename_unless_full(self.folder / name, self.folder / f"{_REMOVED}{secrets.token_hex(8)}"):
+                remove_tree(self.folder / name)
             self._labels_file(name).unlink(missing_ok=True)
         return True
 
