@@ -84,6 +84,7 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_policy_guide.py",  # the same
         "e2e/test_qemu.py",  # test_stock_kernel_lab.py
         "e2e/test_raft_full_disk.py",  # unit/manager/raft/test_raft_full_disk.py
+        "e2e/test_manager_disks.py",  # test_disk_faults.py and test_reserve.py in unit/manager
         "e2e/test_recovered_lab.py",  # test_operate_managers.py
         "e2e/test_releases.py",  # unit/worker/orchestrator/images
         "e2e/test_short_lived_certificates.py",  # test_expired_certificates.py

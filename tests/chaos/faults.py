@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -170,6 +171,12 @@ def slow_disk(choose: random.Random, machines: Sequence[Machine]) -> Fault | Non
     return Fault(f"slow disk of {name}", [(each, partial(_slow, each, delay_s)) for each in chosen])
 
 
+def stalled_disk(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
+    """Block every sync of some machines until the fault is healed."""
+    name, chosen = _choose_machines(choose, machines)
+    return Fault(f"stalled disk of {name}", [(each, partial(_slow, each, math.inf)) for each in chosen])
+
+
 def _slow(machine: Machine, delay_s: float, token: Token) -> None:
     machine.slow[token] = delay_s
 
@@ -229,6 +236,7 @@ KINDS: Final[Mapping[Make, int]] = {
     unplug: 4,
     reset: 4,
     slow_disk: 4,
+    stalled_disk: 6,
     full_disk: 4,
     clock: 4,
     delay: 4,

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 import os
 import signal
 import sys
@@ -40,7 +41,9 @@ def _sync(controls: Controls, sync: Callable[[int], None], descriptor: int) -> N
         if when is DieAt.ANY_SYNC or "snapshot" in path:
             controls.die_at = DieAt.NEVER
             os.kill(os.getpid(), signal.SIGKILL)
-    if (delay_s := controls.sync_delay_s) > 0:
+    while (delay_s := controls.sync_delay_s) == math.inf:
+        time.sleep(0.02)
+    if delay_s > 0:
         time.sleep(delay_s)
     sync(descriptor)
 
@@ -82,7 +85,7 @@ def _run_child(manager: Callable[[], None]) -> NoReturn:
 def _watch_stores(log_entries: int) -> list[Any]:
     """Lower the snapshot threshold, and return a list that collects each store that the manager creates."""
     from swarmnet.manager import active, daemon, store  # noqa: F401 - preloads the daemon's imports
-    from swarmnet.manager.raft import node
+    from swarmnet.manager.raft import disk_watch, node
 
     made: list[Any] = []
 
@@ -92,6 +95,7 @@ def _watch_stores(log_entries: int) -> list[Any]:
 
     vars(active)["Store"] = watched
     vars(node)["Tuning"] = partial(node.Tuning, log_entries=log_entries)
+    vars(disk_watch)["CHECK_S"] = 0.1  # so that faults of a second or two suspend a manager
     return made
 
 

@@ -12,7 +12,7 @@ import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
@@ -37,7 +37,7 @@ from swarmnet.core.identity.tokens import parse_token
 from swarmnet.core.network.kvstore.exclusion import store_in_use
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
-from swarmnet.host.aio.cancellation import cancel_and_wait, discard_exception
+from swarmnet.host.aio.cancellation import cancel_and_wait, discard_exception, finish_in_thread
 from swarmnet.host.aio.ticks import until_tick_s
 from swarmnet.host.daemon.metrics import MetricsServer
 from swarmnet.host.daemon.other_daemon import query_daemon
@@ -171,7 +171,7 @@ class Daemon:
         self._settings = settings
         if isinstance(self._state, Active):
             self._state.manager.move(settings)
-            remember(settings)
+            asyncio.get_running_loop().run_in_executor(None, remember, settings)
 
     async def _reading(self) -> Reading:
         if isinstance(self._state, Active):
@@ -513,7 +513,7 @@ class Daemon:
         managers = await wait_for_demotion(state.manager, self._settings.worker_socket, _reporter(state))
         async with self._changing:
             log.info("demoted", node=state.manager.node_id)
-            self._change.save(RoleChange(CallerRole.WORKER, managers))
+            await finish_in_thread(partial(self._change.save, RoleChange(CallerRole.WORKER, managers)))
             await self._halt()
             self._enter(await self._demoted(state.manager.credentials, managers))
 

@@ -41,6 +41,7 @@ class LoopLag:
         self._cpu_clock = cpu_clock
         self._recent: deque[tuple[float, float, float]] = deque()
         self._stalled_s = 0.0
+        self._held_at: float | None = None
         self._due_at = math.inf
         """When the next tick should run; infinite before the first."""
         self._tick_s = TICK_S
@@ -53,8 +54,18 @@ class LoopLag:
         """Return a monotonic time that excludes event loop stalls, so that a stall does not expire
         heartbeats.
         """
+        if self._held_at is not None:
+            return self._held_at
         now = self._clock()
         return now - self._stalled_s - _stalled_s(now - self._due_at)
+
+    def hold(self, *, held: bool) -> None:
+        """Stop or continue `responsive_time`, for a stall outside the event loop."""
+        if held:
+            self._held_at = self.responsive_time()
+        elif (held_at := self._held_at) is not None:
+            self._held_at = None
+            self._stalled_s += self.responsive_time() - held_at
 
     async def run(self) -> None:
         """Measure the delay of every tick. Never returns."""

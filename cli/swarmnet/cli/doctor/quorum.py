@@ -21,6 +21,14 @@ _CAUSES: Final = {
     control.RAFT_ABSENCE_REFUSES: "refuses this manager",
     control.RAFT_ABSENCE_STRANGER: "another manager has its address",
 }
+_DISK_FAULTS: Final = {control.DISK_FAULT_STALLED: "stalled", control.DISK_FAULT_READ_ONLY: "read-only"}
+_FREE_SPACE: Final = (
+    "Free up space for /var/lib/swarmnet on that host. A manager with a full disk refuses changes."
+)
+_STILL_WORKS: Final = (
+    " You can still remove or scale down services, drain nodes, and use `exec`, `volume rm` and "
+    "`image prune`."
+)
 _FIXES: Final = (
     (control.RAFT_ABSENCE_LOCKED, "On {}: `swarmnet swarm unlock`."),
     (control.RAFT_ABSENCE_STOPPED, "On {}: `systemctl start swarmnet-manager`."),
@@ -40,7 +48,11 @@ def managers(raft: control.RaftStatus) -> Finding:
     refusing = [each for each in members if each.absence == control.RAFT_ABSENCE_REFUSES]
     if refusing:
         return _removed(raft, _names(refusing))
-    unreachable = [each for each in members if not each.reachable]
+    if own := [each for each in members if each.node_id == raft.node_id and each.disk_fault in _DISK_FAULTS]:
+        wrong = f"this manager, {_described(own[0])}, accepts no commands; tasks keep running"
+        elsewhere = " Run `swarmnet status` on another manager." if len(members) > 1 else ""
+        return Finding("managers", wrong, "problem", _first_fix(raft, own) + elsewhere)
+    unreachable = [each for each in members if not each.reachable or each.disk_fault in _DISK_FAULTS]
     count = f"{len(raft.members) - len(unreachable)} of {len(raft.members)} managers reachable"
     why = f"; unreachable: {', '.join(map(_described, unreachable))}" if unreachable else ""
     if not raft.leader_id:
@@ -71,6 +83,8 @@ def _removed(raft: control.RaftStatus, by: str) -> Finding:
 
 
 def _first_fix(raft: control.RaftStatus, unreachable: Sequence[control.RaftMemberStatus]) -> str:
+    if faulty := [each for each in unreachable if each.disk_fault in _DISK_FAULTS]:
+        return f"On {_names(faulty)}: repair the disk of /var/lib/swarmnet; `dmesg` may show the cause."
     for absence, fix in _FIXES:
         if names := [_name(each) for each in unreachable if each.absence == absence]:
             return fix.format(" and ".join(names)) + _recovery_hint(raft, unreachable)
@@ -94,6 +108,8 @@ def _name(member: control.RaftMemberStatus) -> str:
 
 
 def _described(member: control.RaftMemberStatus) -> str:
+    if fault := _DISK_FAULTS.get(member.disk_fault):
+        return f"{_name(member)} (its disk is {fault})"
     why = _CAUSES.get(member.absence)
     where = f" at {member.address}" if member.absence == control.RAFT_ABSENCE_SILENT else ""
     return f"{_name(member)} ({why}{where})" if why else _name(member)
@@ -110,14 +126,16 @@ def duplicate_managers(raft: control.RaftStatus) -> Iterator[Finding]:
 
 
 def disks(raft: control.RaftStatus) -> Iterator[Finding]:
-    """Yield a finding if a manager's disk is nearly full."""
+    """Yield findings for the managers' disks that are full or nearly full."""
+    fix = _FREE_SPACE + (_STILL_WORKS if len(raft.members) == 1 else "")
+    if full := [each for each in raft.members if each.disk_fault == control.DISK_FAULT_FULL]:
+        yield Finding("managers' disks", f"full: {_names(full)} cannot store changes", "problem", fix)
     low = [
         f"{_name(peer)} has {mebibytes(peer.disk.free_bytes)} free, below {mebibytes(peer.disk.low_bytes)}"
         for peer in raft.members
-        if peer.HasField("disk") and peer.disk.free_bytes < peer.disk.low_bytes
+        if peer not in full and peer.HasField("disk") and peer.disk.free_bytes < peer.disk.low_bytes
     ]
     if low:
-        fix = "Free up space for /var/lib/swarmnet on that host. A manager with a full disk refuses changes."
         yield Finding("managers' disks", f"nearly full: {', '.join(low)}", "warning", fix)
 
 

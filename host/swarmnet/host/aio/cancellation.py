@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self
 
@@ -12,6 +13,16 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def finish_in_thread(write: Callable[[], None]) -> None:
+    """Run `write` on a thread. A cancellation waits for it, so that it cannot follow the caller's cleanup."""
+    done = asyncio.get_running_loop().run_in_executor(None, write)
+    try:
+        await asyncio.shield(done)
+    except asyncio.CancelledError:
+        await asyncio.gather(done, return_exceptions=True)
+        raise
 
 
 def discard_exception(done: asyncio.Future[Any]) -> None:

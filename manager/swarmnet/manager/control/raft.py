@@ -35,6 +35,10 @@ class RaftHandlers(HandlerGroup):
         if status.leads:
             matched[self._context.node_id] = status.last_index
         hosts = await self._hosts(everywhere=request.disks)
+        if status.disk_fault is not None:
+            hosts[self._context.node_id].disk_fault = control.DiskFault.Value(
+                f"DISK_FAULT_{status.disk_fault.name}"
+            )
         members = self._context.managers.members().values()
         return control.RaftStatus(
             node_id=self._context.node_id,
@@ -62,9 +66,8 @@ class RaftHandlers(HandlerGroup):
         hosts = {self._context.node_id: own}
         if everywhere:
             others = [each for each in managers.members().values() if each.node_id != self._context.node_id]
-            for answer in await asyncio.gather(
-                *(self._host_of(e) for e in others if managers.reachable(e.node_id))
-            ):
+            # One that is silent in Raft may still answer here, and name its disk as the cause.
+            for answer in await asyncio.gather(*map(self._host_of, others)):
                 hosts |= answer
         return hosts
 
@@ -74,7 +77,7 @@ class RaftHandlers(HandlerGroup):
             try:
                 status = await stub.GetRaftStatus(control.GetRaftStatusRequest(), timeout=_QUERY_TIMEOUT_S)
             except grpc.aio.AioRpcError as error:
-                log.info("failed to query a manager's disk space", error=str(error.details()))
+                log.debug("failed to query a manager's disk space", error=str(error.details()))
                 return {}
         return {each.node_id: each for each in status.members if each.node_id == member.node_id}
 
@@ -91,6 +94,7 @@ class RaftHandlers(HandlerGroup):
             match_index=matched.get(member.node_id),
             absence=control.RaftAbsence.ValueType(self._context.absence(member.node_id)),
             disk=host.disk if host.HasField("disk") else None,
+            disk_fault=host.disk_fault,
             key_exchange=host.key_exchange,
             double=self._context.managers.raft().duplicate_of(member.node_id),
         )

@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 import structlog
 from google.protobuf.message import Message
 
-from swarmnet.core.errors import NoLeader, NotLeader, OutcomeUnknown
+from swarmnet.core.errors import NoLeader, NotLeader, OutcomeUnknown, ResourceExhausted
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.moment import Moment
 from swarmnet.core.store.state import Object, Transaction
@@ -111,6 +111,8 @@ class Loop:
                 except Exception as error:
                     if isinstance(error, OutcomeUnknown | NoLeader):  # as after a stall of this host
                         log.warning("control loop waits for the quorum", loop=self.name, retry_in_s=pause_s)
+                    elif isinstance(error, ResourceExhausted):
+                        log.warning("control loop's change was refused", loop=self.name, error=error.message)
                     else:
                         log.exception("control loop pass failed", loop=self.name, retry_in_s=pause_s)
                     await asyncio.sleep(pause_s)

@@ -19,6 +19,7 @@ from swarmnet.manager.raft.entries import CHANGE_BYTES, Entry, change_of
 from swarmnet.manager.raft.handover import Handover
 from swarmnet.manager.raft.library import Consensus
 from swarmnet.manager.raft.storage.journal import Journal
+from swarmnet.manager.raft.storage.segments import Priority
 
 log = structlog.get_logger()
 
@@ -40,9 +41,9 @@ class Acceptance:
         self._handover = handover
         self._disk_space = disk_space
 
-    def check_command(self, size_bytes: int, now: float) -> SwarmnetError | None:
+    def check_command(self, size_bytes: int, now: float, priority: Priority) -> SwarmnetError | None:
         """Return the error that rejects a command of this size, or reserve its space and return None."""
-        return self._check_leadership(now) or self._reserve_space(size_bytes, self._raft.peers, now)
+        return self._check_leadership(now) or self._reserve_space(size_bytes, self._raft.peers, now, priority)
 
     def check_change(self, now: float) -> SwarmnetError | None:
         """Return the error that rejects a membership change, or reserve its space and return None.
@@ -52,7 +53,7 @@ class Acceptance:
         return (
             self._check_leadership(now)
             or self._check_no_pending_change()
-            or self._reserve_space(CHANGE_BYTES, (), now)
+            or self._reserve_space(CHANGE_BYTES, (), now, Priority.ORDINARY)
         )
 
     def _check_leadership(self, now: float) -> SwarmnetError | None:
@@ -72,9 +73,11 @@ class Acceptance:
             ).with_details(cause=Cause.MEMBERSHIP_BUSY)
         return None
 
-    def _reserve_space(self, size_bytes: int, voters: Collection[str], now: float) -> SwarmnetError | None:
+    def _reserve_space(
+        self, size_bytes: int, voters: Collection[str], now: float, priority: Priority
+    ) -> SwarmnetError | None:
         """Reserve disk space. On failure return the error, and transfer leadership if that would help."""
-        refusal = self._disk_space.claim(self._journal, size_bytes, voters)
+        refusal = self._disk_space.claim(self._journal, size_bytes, voters, priority)
         if refusal and (successor := self._disk_space.successor(self._raft.peers, now)) is not None:
             self._handover.begin(successor, now)
         return refusal
@@ -82,7 +85,7 @@ class Acceptance:
 
 @dataclass(slots=True)
 class DiskSpace:
-    """Tracks which followers have full disks. `refusing` is True if the last proposal found no space."""
+    """Tracks which followers have full disks. `refusing` is True if the last ordinary proposal failed."""
 
     refusing: bool = False
     _full: dict[str, bool] = field(default_factory=dict)
@@ -106,21 +109,24 @@ class DiskSpace:
         self._resend_at[node_id] = now + _RESEND_INTERVAL_S
         return True
 
-    def claim(self, journal: Journal, size_bytes: int, voters: Collection[str]) -> SwarmnetError | None:
+    def claim(
+        self, journal: Journal, size_bytes: int, voters: Collection[str], priority: Priority
+    ) -> SwarmnetError | None:
         """Reserve journal space for new entries and return None, or return ResourceExhausted.
 
         It fails if the local disk is full, or if too many of `voters` (the other members) are full for a
         quorum.
         """
         try:
-            journal.claim(size_bytes)
+            journal.claim(size_bytes, priority)
             self._check_majority(voters)
         except ResourceExhausted as error:
             if not self.refusing:
                 log.error("no disk space for new Raft entries", error=error.message)  # noqa: TRY400
             self.refusing = True
             return error
-        self.refusing = False
+        if priority is Priority.ORDINARY:
+            self.refusing = False
         return None
 
     def successor(self, peers: Collection[str], now: float) -> str | None:

@@ -44,6 +44,7 @@ from swarmnet.manager.raft.status import RaftMetrics, RaftStatus, status_of
 from swarmnet.manager.raft.storage.compaction import LOG_BYTES, Compaction, run_in_thread
 from swarmnet.manager.raft.storage.directory import Storage
 from swarmnet.manager.raft.storage.erasure import Erasure
+from swarmnet.manager.raft.storage.segments import Priority
 from swarmnet.manager.raft.thread import NullScheduler, Pacer, RaftThread, StepScheduler, call_on_loop
 from swarmnet.manager.raft.transport import codec
 
@@ -151,12 +152,14 @@ class Engine:
 
     def post_local(self, action: Callable[[], None]) -> None:
         """Queue a function for the next step. Unlike `post`, this must be called on the Raft thread."""
-        self._posted.append(action)
-        self._pacer.wake_local()
+        if not self._stopping:
+            self._posted.append(action)
+            self._pacer.wake_local()
 
     def enqueue_message(self, node_id: str, term: int, message: Message) -> None:
         """Queue a message that a peer sent in `term`. The caller then calls `step_if_pending`."""
-        self._posted.append(partial(self.received, node_id, term, message))
+        if not self._stopping:  # a manager outlives its engine on a read-only disk
+            self._posted.append(partial(self.received, node_id, term, message))
 
     def step_if_pending(self) -> None:
         """Run a step now if anything is queued."""
@@ -221,11 +224,15 @@ class Engine:
             others = self._raft.peers.keys() - {node_id}
             self._election.leader_lost(self._clock(), sum(each < self._me.node_id for each in others))
 
-    def propose(self, command: bytes, outcome: Callback) -> None:
+    def propose(self, command: bytes, outcome: Callback, priority: Priority = Priority.ORDINARY) -> None:
         """Append a command to the log. `outcome` is called on the event loop right after it is applied or
         fails.
         """
-        self._proposals.append((command, outcome))
+        if priority is Priority.ORDINARY:
+            self._proposals.append((command, outcome))
+        else:
+            self._append_proposals()
+            self._append_or_refuse([(command, outcome)], len(command), priority)
 
     def change(self, change: Change, appended: Callback, committed: Callback) -> None:
         """Append a membership change. It takes effect when appended and is final when committed."""
@@ -394,9 +401,11 @@ class Engine:
             for each in proposals:
                 self._append_or_refuse([each], len(each[0]))
 
-    def _append_or_refuse(self, proposals: list[tuple[bytes, Callback]], size_bytes: int) -> None:
+    def _append_or_refuse(
+        self, proposals: list[tuple[bytes, Callback]], size_bytes: int, priority: Priority = Priority.ORDINARY
+    ) -> None:
         now, done = self._clock(), self._proposal_done
-        if (refusal := self._acceptance.check_command(size_bytes, now)) is None:
+        if (refusal := self._acceptance.check_command(size_bytes, now, priority)) is None:
             self._raft.append([(command, partial(done, outcome, now)) for command, outcome in proposals])
         else:
             for _, outcome in proposals:

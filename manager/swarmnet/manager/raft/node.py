@@ -32,6 +32,7 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.secret import SecretBytes
+from swarmnet.manager.raft.disk_watch import DiskWatch
 from swarmnet.manager.raft.engine import Engine
 from swarmnet.manager.raft.entries import Change
 from swarmnet.manager.raft.guard import Message
@@ -46,6 +47,7 @@ from swarmnet.manager.raft.storage import directory as storage
 from swarmnet.manager.raft.storage.compaction import Encode
 from swarmnet.manager.raft.storage.disk import REAL_DISK, Disk
 from swarmnet.manager.raft.storage.seal import DataKey
+from swarmnet.manager.raft.storage.segments import Priority
 from swarmnet.manager.raft.thread import StepBatch
 from swarmnet.manager.raft.transport.manager_addresses import ManagerAddresses
 from swarmnet.manager.raft.transport.service import RaftService
@@ -87,7 +89,6 @@ class RaftNode:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._me = me = wire.me
         self._loop = asyncio.get_running_loop()
-        self._directory = directory
         self._machine = machine
         self._dial = dial
         self._on_leadership = on_leadership
@@ -106,6 +107,7 @@ class RaftNode:
         candidacy = self._engine.candidacy
         self.missing, self.duplicate_address = candidacy.missing, candidacy.duplicate_address
         self._post = StepBatch(self._loop, self._engine.post).add
+        self.disk = DiskWatch(directory, lambda done: self._post(partial(self._engine.report_status, done)))
         self._membership = Membership(self._engine, self._pending)
         self._transfer = LeadershipTransfer(
             lambda node_id: self._post(partial(self._engine.transfer, node_id)), wire.is_connected
@@ -165,13 +167,13 @@ class RaftNode:
 
     @property
     def is_leader(self) -> bool:
-        """True if this manager is the leader and has applied all entries committed in earlier terms."""
-        return self._leads
+        """True if this manager leads, has applied all entries of earlier terms, and has a working disk."""
+        return self._leads and self.disk.fault is None
 
     @property
     def leader(self) -> Member | None:
-        """The current leader, or None if it is unknown or has not been heard from recently."""
-        if self._leader_id is None or not self._is_heard(self._leader_id):
+        """The current leader, or None if it is unknown or silent, or if this manager's disk does not work."""
+        if self.disk.fault or self._leader_id is None or not self._is_heard(self._leader_id):
             return None
         return self.addresses.members.get(self._leader_id)
 
@@ -222,8 +224,31 @@ class RaftNode:
         heard = self._heard_at.get(node_id)
         return None if heard is None else time.monotonic() - heard
 
+    def check_disk(self) -> None:
+        """Suspend leadership while the disk is stalled or read-only. Call this every disk_watch.CHECK_S.
+
+        The Raft thread cannot do so, since it waits for that disk. If nobody replaced it, the leader resumes.
+        """
+        before, has_followers = self.disk.fault, self._leads and len(self.members) > 1
+        self.disk.check(has_followers=has_followers)
+        fault = self.disk.fault
+        if fault and has_followers and not self.disk.is_blocked:  # idle, so its heartbeats continue
+            self._post(self._engine.transfer)
+        if fault is before:
+            return
+        if fault:
+            log.error("the manager's disk takes no writes", cause=fault.value)
+        else:
+            log.info("the manager's disk works again")
+        if self._leads:
+            self._on_leadership(self.is_leader)
+
     async def status(self) -> RaftStatus:
-        """Return the Raft status. Raise Unavailable if the Raft thread hangs, for example on the disk."""
+        """Return the Raft status, or the last known one during a disk fault. Raise Unavailable on timeout."""
+        if self.disk.fault:
+            return replace(
+                self.disk.status, leads=False, leader_id=None, matched={}, disk_fault=self.disk.fault
+            )
         answer: Answer = asyncio.get_running_loop().create_future()
         self._post(partial(self._engine.report_status, partial(resolve, answer)))
         try:
@@ -238,7 +263,8 @@ class RaftNode:
         return status if self._is_heard(status.leader_id) else replace(status, leader_id=None)
 
     async def sizes(self) -> storage.Sizes:
-        return await asyncio.to_thread(storage.sizes, self._directory)
+        await self.disk.measure()
+        return self.disk.sizes
 
     async def transfer(self, node_id: str | None = None) -> str:
         """Transfer leadership to `node_id`, or to the most up-to-date follower. Return the new leader's ID.
@@ -251,7 +277,9 @@ class RaftNode:
             return node_id
         return await self._transfer.transfer_to(node_id, self.addresses.members)
 
-    async def propose(self, command: bytes, timeout_s: float = 5.0) -> object:
+    async def propose(
+        self, command: bytes, timeout_s: float = 5.0, priority: Priority = Priority.ORDINARY
+    ) -> object:
         """Replicate a command and return the result of applying it to the local state machine.
 
         NotLeader and NoLeader mean that it was not applied, and OutcomeUnknown that it timed out. Raise
@@ -264,7 +292,7 @@ class RaftNode:
             )
         self._check_is_leader()
         answer = self._pending.expect(timeout_s)
-        self._post(partial(self._engine.propose, command, partial(self._resolve_proposal, answer)))
+        self._post(partial(self._engine.propose, command, partial(self._resolve_proposal, answer), priority))
         return await self._pending.wait_for(answer)
 
     async def read_barrier(self, timeout_s: float = 5.0) -> None:
@@ -358,7 +386,7 @@ class RaftNode:
         if leads:
             self._transfer.on_elected()
         log.info("leading the swarm" if leads else "no longer leading the swarm")
-        self._on_leadership(leads)
+        self._on_leadership(self.is_leader)
 
     def view(
         self, leader_id: str | None, members: Mapping[str, Member], presumed_members: Mapping[str, Member]
@@ -413,7 +441,7 @@ class RaftNode:
     def _check_is_leader(self) -> None:
         if self.failed.done():
             raise NoLeader("this manager's Raft has stopped", hint="Check its log; try another manager.")
-        if self._leads:
+        if self.is_leader:
             return
         leader = self.leader
         if leader is None or leader.node_id == self._me.node_id:

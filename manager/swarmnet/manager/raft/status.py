@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Final
 
 from swarmnet.manager.raft.library import Consensus
@@ -12,6 +13,14 @@ from swarmnet.manager.raft.storage.journal import Journal
 
 BOUNDS_S: Final = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 """The buckets' upper bounds, from the sync time of a fast disk to the proposal timeout."""
+
+
+class DiskFault(Enum):
+    """The reason why a manager's disk takes no writes. A full one still takes those that free space."""
+
+    STALLED = "stalled"
+    READ_ONLY = "read-only"
+    FULL = "full"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +41,7 @@ class RaftStatus:
     journal_entries: int
     snapshot_index: int
     matched: Mapping[str, int]
+    disk_fault: DiskFault | None = None
 
 
 def status_of(raft: Consensus, journal: Journal, snapshot_index: int) -> RaftStatus:
@@ -47,6 +57,7 @@ def status_of(raft: Consensus, journal: Journal, snapshot_index: int) -> RaftSta
         journal_entries=len(journal.entries),
         snapshot_index=snapshot_index,
         matched=raft.matched() if raft.leads else {},
+        disk_fault=DiskFault.FULL if journal.full else None,
     )
 
 

@@ -104,6 +104,13 @@ class Peers:
         """Close the channel to the former leader."""
         self._drop_channel(_GRACE_S)
 
+    def drop_outdated_channel(self) -> None:
+        """End the forwarded calls if another manager leads now, or if a disk fault hides who does."""
+        if self._channel_for is not None:
+            is_replaced = self.leader_id() not in ("", self._channel_for[0].node_id)
+            if is_replaced or self.raft().disk.fault:
+                self._drop_channel(_GRACE_S)
+
     def _drop_channel(self, grace_s: float) -> None:
         """Close the leader's channel in the background, giving its calls `grace_s` to finish.
 

@@ -28,6 +28,34 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _DiskFault:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _DiskFaultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DiskFault.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    DISK_FAULT_UNSPECIFIED: _DiskFault.ValueType  # 0
+    """none is known"""
+    DISK_FAULT_STALLED: _DiskFault.ValueType  # 1
+    """writes do not finish"""
+    DISK_FAULT_READ_ONLY: _DiskFault.ValueType  # 2
+    """the file system refuses writes"""
+    DISK_FAULT_FULL: _DiskFault.ValueType  # 3
+    """the journal cannot grow"""
+
+class DiskFault(_DiskFault, metaclass=_DiskFaultEnumTypeWrapper):
+    """The reason why a manager's disk takes no writes."""
+
+DISK_FAULT_UNSPECIFIED: DiskFault.ValueType  # 0
+"""none is known"""
+DISK_FAULT_STALLED: DiskFault.ValueType  # 1
+"""writes do not finish"""
+DISK_FAULT_READ_ONLY: DiskFault.ValueType  # 2
+"""the file system refuses writes"""
+DISK_FAULT_FULL: DiskFault.ValueType  # 3
+"""the journal cannot grow"""
+Global___DiskFault: _TypeAlias = DiskFault  # noqa: Y015
+
 class _RaftAbsence:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -3487,6 +3515,7 @@ class RaftMemberStatus(_message.Message):
     DISK_FIELD_NUMBER: _builtins.int
     DOUBLE_FIELD_NUMBER: _builtins.int
     KEY_EXCHANGE_FIELD_NUMBER: _builtins.int
+    DISK_FAULT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     address: _builtins.str
@@ -3500,6 +3529,8 @@ class RaftMemberStatus(_message.Message):
     """the Raft address of a second host that claims this member's identity and is rejected"""
     key_exchange: _builtins.str
     """the TLS key exchange group that its Raft transport prefers; reported together with `disk`"""
+    disk_fault: Global___DiskFault.ValueType
+    """reported together with `disk`. Since 0.7.0"""
     @_builtins.property
     def last_heard(self) -> _duration_pb2.Duration:
         """time since the responding manager last received a message from it; unset = never"""
@@ -3521,10 +3552,11 @@ class RaftMemberStatus(_message.Message):
         disk: _health_pb2.DiskRoom | None = ...,
         double: _builtins.str = ...,
         key_exchange: _builtins.str = ...,
+        disk_fault: Global___DiskFault.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_match_index", b"_match_index", "disk", b"disk", "last_heard", b"last_heard", "match_index", b"match_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_match_index", b"_match_index", "absence", b"absence", "address", b"address", "disk", b"disk", "double", b"double", "hostname", b"hostname", "key_exchange", b"key_exchange", "last_heard", b"last_heard", "match_index", b"match_index", "node_id", b"node_id", "reachable", b"reachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_match_index", b"_match_index", "absence", b"absence", "address", b"address", "disk", b"disk", "disk_fault", b"disk_fault", "double", b"double", "hostname", b"hostname", "key_exchange", b"key_exchange", "last_heard", b"last_heard", "match_index", b"match_index", "node_id", b"node_id", "reachable", b"reachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__match_index: _TypeAlias = _typing.Literal["match_index"]  # noqa: Y015
     _WhichOneofArgType__match_index: _TypeAlias = _typing.Literal["_match_index", b"_match_index"]  # noqa: Y015

@@ -30,6 +30,7 @@ from swarmnet.core.compat.version import (
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
+from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.directories import RELEASE_FILE, claim
 from swarmnet.manager.cluster.cluster_version import VersionMonitor, follow_version, guard_admission
 from swarmnet.manager.raft.member import Member
@@ -158,6 +159,6 @@ async def test_manager_applies_the_version_to_raft_and_its_directory(
     claim(tmp_path, "swarmnet-manager")
     following = asyncio.create_task(follow_version(store, wire, tmp_path))
     await asyncio.sleep(0)
-    following.cancel()
+    await cancel_and_wait(following)
     assert wire.min_version == version
     assert json.loads((tmp_path / RELEASE_FILE).read_text())["format"] == format_

@@ -33,6 +33,7 @@ from swarmnet.manager.raft.storage.seal import (
 from swarmnet.manager.raft.storage.segments import Layout, Segments
 from swarmnet.manager.raft.storage.snapshot import SnapshotFile
 
+LOCK_FILE: Final = "lock"
 _FIRST_TERM: Final = 1
 _KEYS: Final = "data.keys"
 _INDEX_BITS: Final = 32
@@ -237,7 +238,7 @@ def _bytes_of(paths: Iterable[Path]) -> int:
 
 def _lock(disk: Disk, directory: Path) -> Lock:
     try:
-        return disk.lock(directory / "lock")
+        return disk.lock(directory / LOCK_FILE)
     except BlockingIOError:
         raise FailedPrecondition(
             f"another process uses {directory}", hint="Stop the other swarmnet-manager first."

@@ -19,10 +19,14 @@ from swarmnet.manager.raft.entries import FIRST_ENTRY, FIRST_INDEX, Entry
 from swarmnet.manager.raft.member import Age, LogEnd, Member, age_message, age_of
 from swarmnet.manager.raft.storage.disk import Disk, damaged
 from swarmnet.manager.raft.storage.seal import DataKey, DataKeys
-from swarmnet.manager.raft.storage.segments import Layout, Segments
+from swarmnet.manager.raft.storage.segments import Layout, Priority, Segments
 
-LAYOUT: Final = Layout()
+LAYOUT: Final = Layout(cleanup_bytes=2 * 1024 * 1024)
 _RECORD_OVERHEAD_BYTES: Final = 64
+_HOW_TO_FREE: Final = (
+    ": see `swarmnet status`. Removing or scaling down services, draining nodes, `exec`, `volume rm` and "
+    "`image prune` still work"
+)
 _IN_SNAPSHOT: Final = 2
 """After compaction, the log's first two entries come from the snapshot: its last entry and the one before."""
 assert LAYOUT.frame_bytes // 2 > MAX_COMMAND_BYTES + _RECORD_OVERHEAD_BYTES
@@ -190,18 +194,19 @@ class Journal:
         """True if the disk has no space for a command of the maximum size."""
         return not self.has_space(min(MAX_COMMAND_BYTES, self._frame_bytes))
 
-    def has_space(self, size_bytes: int, entries: int = 1) -> bool:
+    def has_space(self, size_bytes: int, entries: int = 1, priority: Priority = Priority.ORDINARY) -> bool:
         """Report whether entries totalling `size_bytes` fit on the disk besides the reserved space."""
         taken = self._unsynced_bytes + self._claimed_bytes
-        return self._segments.has_space(taken + size_bytes + entries * _RECORD_OVERHEAD_BYTES)
+        return self._segments.has_space(taken + size_bytes + entries * _RECORD_OVERHEAD_BYTES, priority)
 
-    def claim(self, size_bytes: int) -> None:
+    def claim(self, size_bytes: int, priority: Priority = Priority.ORDINARY) -> None:
         """Reserve Raft log space for a command until `release`, or raise ResourceExhausted (disk full)."""
-        if not self.has_space(size_bytes):
+        if not self.has_space(size_bytes, priority=priority):
             free, needed = self._disk.free_bytes(self._folder), self._segments.segment_bytes
+            how = _HOW_TO_FREE if priority is not Priority.CLEANUP and len(self.members()) == 1 else ""
             raise ResourceExhausted(
                 f"the disk is full: {self._folder} has {free} bytes free, {needed} are needed",
-                hint="Free space there. Writes resume automatically; no data is lost.",
+                hint=f"Free space there{how}. Writes resume automatically; no data is lost.",
             )
         self._claimed_bytes += size_bytes + _RECORD_OVERHEAD_BYTES
 

@@ -5,7 +5,8 @@ with the file ID and frame count of its predecessor, which gets a closing frame 
 durable. This reveals a segment that is missing, truncated or from another log.
 
 Entries leave the last `reserve_bytes` of a segment unused, so that terms and votes can still be written when
-the disk has no space for another segment.
+the disk has no space for another segment. Ordinary entries also leave the `cleanup_bytes` before those, for
+the commands that free the disk. Each new segment restores both reserves.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from enum import IntEnum
 from itertools import count, pairwise
 from pathlib import Path
 from typing import Final
@@ -32,18 +34,27 @@ _FRAMES_BITS: Final = 32
 """The bits of `written` that count frames: more than a segment can hold."""
 
 
+class Priority(IntEnum):
+    """How much of the cleanup reserve an entry may use on a full disk: none, the first half, or all."""
+
+    ORDINARY = 0
+    UPKEEP = 1
+    CLEANUP = 2
+
+
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The journal's size limits: of a segment, of its reserve for terms and votes, and of a frame."""
+    """The journal's size limits: of a segment, of its two reserves, and of a frame."""
 
     segment_bytes: int = 8 * 1024 * 1024
     reserve_bytes: int = 256 * 1024
     frame_bytes: int = 4 * 1024 * 1024
+    cleanup_bytes: int = 0
 
     @property
     def limit(self) -> int:
-        """The offset up to which a Raft log segment may hold entries. The rest is for terms and votes."""
-        return self.segment_bytes - self.reserve_bytes
+        """The offset up to which a Raft log segment may hold ordinary entries. The rest is reserved."""
+        return self.segment_bytes - self.reserve_bytes - self.cleanup_bytes
 
     @property
     def usable_bytes(self) -> int:
@@ -153,9 +164,10 @@ class Segments:
         """
         return next((each.first for each in self._segments if each.key is key), None)
 
-    def has_space(self, size_bytes: int) -> bool:
+    def has_space(self, size_bytes: int, priority: Priority = Priority.ORDINARY) -> bool:
         """Report whether entries totalling `size_bytes` fit, preallocating spare segments as needed."""
-        if size_bytes + _CLOSING_BYTES <= self._layout.limit - self._segments[-1].end:
+        limit = self._layout.limit + self._layout.cleanup_bytes * priority // Priority.CLEANUP
+        if size_bytes + _CLOSING_BYTES <= limit - self._segments[-1].end:
             return True
         while len(self._spares) * self._layout.usable_bytes < size_bytes:
             if self._disk.free_bytes(self._folder) < self.segment_bytes or not self._add_spare():
