@@ -11,8 +11,17 @@
     power       a host with one of three tasks loses power
     blocked     the tunnels of a worker with one of three tasks are blocked
 
-Each swarm has one lab. It starts with the previous release, measures `restart` and `power` there, and is
-then upgraded. out/bench-availability/SWARM has the logs, and events.txt there lists each failed request.
+These share one lab for each swarm. It starts with the previous release, measures `restart` and `power` there,
+and is then upgraded. The others share a second lab, with small disks and only this release:
+
+    connections the only replica's host loses power, under clients that keep their connections open
+    update      the only replica is updated beside a worker with a full disk, and with a read-only one
+    log         the disk stalls under one of three replicas, which log each request
+    mount       the only replica hangs on a mount, and cannot be killed
+    leader      the disk of the leader of three stalls
+    loss        a worker loses 30% of its packets
+
+out/bench-availability/SWARM and SWARM-sick have the logs, and events.txt there lists each failed request.
 A smoke run has one plain swarm and no previous release.
 """
 
@@ -33,7 +42,8 @@ from typing import Final, NamedTuple
 
 from bench.availability_app import INTERVAL_S, STARTUP_S
 from bench.availability_events import EVENTS
-from bench.availability_stage import Request, host_names
+from bench.availability_sick import DISKS, SICK_EVENTS, Figure
+from bench.availability_stage import POOLS, Request, count_failures, host_names
 from bench.previous_release import ROOT, install_release
 from bench.report import Report, Target, new_parser, parse, reporting
 
@@ -44,10 +54,6 @@ _RECOVERY_S: Final = 5 + 5 + STARTUP_S + 1
 """The default restart delay, the worker's allowance, the server's start and its next health check."""
 _ONLY_CURRENT: Final = ("upgrade", "crash")
 """Releases up to 0.6.0 would leave the crashed task down."""
-
-
-def count_failures(requests: Sequence[Request]) -> float:
-    return sum(bool(each.error) for each in requests)
 
 
 def count_late_failures(requests: Sequence[Request]) -> float:
@@ -82,6 +88,8 @@ _LOSSLESS: Final = (
     Measure("failed", "requests", count_failures, Target(0, "max")),
     Measure("longest wait", "s", find_longest_wait_s),
 )
+_OF_POOLS: Final = tuple(each._replace(target=None) for each in _LOSSLESS)
+"""A connection ends with its task, so no drain can be lossless for a client that keeps it open."""
 _MEASURES: Final = dict.fromkeys(EVENTS, _LOSSLESS) | {
     "crash": (Measure("serves again after", "s", measure_recovery_s, Target(_RECOVERY_S, "max")),),
     "power": (
@@ -99,17 +107,18 @@ _MEASURES: Final = dict.fromkeys(EVENTS, _LOSSLESS) | {
 class Setup:
     network: str
     managers: int
+    is_sick: bool
 
     def __str__(self) -> str:
         return f"{self.network}, {self.managers} manager{'s' * (self.managers > 1)}"
 
     @property
     def folder(self) -> Path:
-        return ROOT / "out/bench-availability" / f"{self.network}-{self.managers}"
+        return ROOT / "out/bench-availability" / f"{self.network}-{self.managers}{'-sick' * self.is_sick}"
 
     @property
     def results(self) -> Path:
-        return self.folder / "requests.jsonl"
+        return self.folder / ("figures.jsonl" if self.is_sick else "requests.jsonl")
 
 
 def plan_steps(events: Sequence[str], previous: Path | None, compared: Sequence[str]) -> list[str]:
@@ -130,8 +139,10 @@ def run_lab(setup: Setup, steps: Sequence[str], *, smoke: bool) -> int:
     setup.results.touch()
     command = [str(_CURRENT / "swarmnet"), "lab", "run", "--managers=0", "--workers=0"]
     command += [f"--host={name}" for name in host_names(setup.managers)]
+    command += [f"--disk={name}" for name in DISKS if setup.is_sick]
     command += [f"--logs={setup.folder}", "--kernel", "host" if setup.network == "plain" else "auto", "--"]
-    command += [sys.executable, "-m", "bench.availability_events", str(setup.results), setup.network]
+    module = "bench.availability_sick" if setup.is_sick else "bench.availability_events"
+    command += [sys.executable, "-m", module, str(setup.results), setup.network]
     command += ["smoke" if smoke else "full", *steps]
     with open(setup.folder / "events.txt", "w") as log:
         return subprocess.call(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
@@ -145,7 +156,7 @@ def report_figures(report: Report, setup: Setup, beside: str) -> None:
             release = ours if Path(programs) == _CURRENT else theirs
             release[event, case, client].append([Request(*each) for each in requests])
     for (event, case, client), runs in ours.items():
-        for measure in _MEASURES[event]:
+        for measure in _OF_POOLS if client in POOLS else _MEASURES[event]:
             report.figure(
                 f"{case}: {measure.name}, by {client} ({setup})",
                 measure.unit,
@@ -157,9 +168,15 @@ def report_figures(report: Report, setup: Setup, beside: str) -> None:
             )
 
 
+def report_sick_figures(report: Report, setup: Setup) -> None:
+    for line in setup.results.read_text().splitlines():
+        figure = Figure(*json.loads(line))
+        report.figure(f"{figure.case} ({setup})", figure.unit, [figure.value], figure.at_most)
+
+
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--only", choices=EVENTS, action="append")
+    parser.add_argument("--only", choices=[*EVENTS, *SICK_EVENTS], action="append")
     parser.add_argument("--managers", type=int, choices=(1, 3))
     parser.add_argument("--network", choices=("plain", "encrypted"))
     parser.add_argument("--beside", default="0.5.0", metavar="RELEASE", help="the peer; empty for none")
@@ -168,12 +185,18 @@ def main() -> None:
     arguments = parse(parser, managers=1, network="plain", beside="")
     if not arguments.beside and (arguments.compare_all or "upgrade" in (arguments.only or ())):
         parser.error("--compare-all and --only upgrade need a release for --beside")
+    if arguments.managers == 1 and "leader" in (arguments.only or ()):
+        parser.error("--only leader needs --managers 3")
     is_compiled = any(_CURRENT.parent.glob("lib/*/site-packages/swarmnet_*__mypyc*.so"))
-    previous = install_release(arguments.beside, compiled=is_compiled).parent if arguments.beside else None
     events = [each for each in EVENTS if each in (arguments.only or EVENTS)]
+    sick = [each for each in SICK_EVENTS if each in (arguments.only or SICK_EVENTS)]
+    has_peer = arguments.beside and events
+    previous = install_release(arguments.beside, compiled=is_compiled).parent if has_peer else None
     steps = plan_steps(events, previous, events if arguments.compare_all else _COMPARED)
     setups = [
-        Setup(network, managers)
+        Setup(network, managers, is_sick)
+        for is_sick in (False, True)
+        if (sick if is_sick else events)
         for managers in (3, 1)
         for network in ("encrypted", "plain")
         if arguments.managers in (None, managers) and arguments.network in (None, network)
@@ -182,9 +205,14 @@ def main() -> None:
         reporting("availability", smoke=arguments.smoke) as report,
         ThreadPoolExecutor(arguments.labs) as pool,
     ):
-        statuses = pool.map(lambda setup: run_lab(setup, steps, smoke=arguments.smoke), setups)
+        statuses = pool.map(
+            lambda setup: run_lab(setup, sick if setup.is_sick else steps, smoke=arguments.smoke), setups
+        )
         for setup, status in zip(setups, statuses, strict=True):
-            report_figures(report, setup, arguments.beside)
+            if setup.is_sick:
+                report_sick_figures(report, setup)
+            else:
+                report_figures(report, setup, arguments.beside)
             if status:
                 report.fail(f"the lab ({setup}) ended early; see {setup.folder}/events.txt")
 

@@ -43,7 +43,7 @@ def drain(stage: Stage) -> Cases:
             return len(hosts) == replicas and "w2" not in hosts
 
         options = f"--replicas {replicas} --update-order {order}"
-        with stage.serving(["w2"] * replicas, options), stage.counting() as window:
+        with stage.serving(["w2"] * replicas, options, pools=True), stage.counting() as window:
             stage.set_availability(["w2"], types.AVAILABILITY_DRAIN)
             wait_until(has_moved, "the tasks have left w2")
         stage.set_availability(["w2"], types.AVAILABILITY_ACTIVE)

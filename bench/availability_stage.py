@@ -32,9 +32,11 @@ from swarmnet.lab import Lab
 
 WORKERS: Final = ("m1", "w2", "w1")
 CLIENTS: Final = ("virtual IP", "published port")
+POOLS: Final = tuple(f"{client}, kept open" for client in CLIENTS)
 _KINDS: Final[dict[str, Kind]] = {"m": "manager", "w": "worker", "o": "bare"}
 _FOLDER: Final = Path("/run/availability")
 _SWITCH: Final = _FOLDER / "on"
+_POOL_SWITCH: Final = _FOLDER / "on.pool"
 _APP: Final = ("/usr/bin/python3", "-IS", "-c", Path(availability_app.__file__).read_text())
 _LISTENS: Final = f"grep -q ':{8000:04X} 00000000:0000' /proc/net/tcp"
 _TIMEOUT_S: Final = 180.0
@@ -51,6 +53,10 @@ class Request(NamedTuple):
 
 Window = dict[str, list[Request]]
 """Each client's requests during one event. Their times count from its start."""
+
+
+def count_failures(requests: Sequence[Request]) -> float:
+    return sum(bool(each.error) for each in requests)
 
 
 def host_names(managers: int) -> list[str]:
@@ -110,7 +116,14 @@ class Stage:
         ]
         self.swarm = Swarm(self.lab)
         _FOLDER.mkdir()
-        self._logs = {client: RequestLog(_FOLDER / client) for client in CLIENTS}
+        self._clients = {client: RequestLog(_FOLDER / client) for client in CLIENTS}
+        self._pools = {
+            pool: RequestLog(_FOLDER / f"{client}.pool") for pool, client in zip(POOLS, CLIENTS, strict=True)
+        }
+
+    @property
+    def _logs(self) -> dict[str, RequestLog]:
+        return self._clients | (self._pools if _POOL_SWITCH.exists() else {})
 
     def build(self, *, encrypted: bool) -> None:
         """Start the daemons, form the swarm, and start the clients. They all end with the lab."""
@@ -140,8 +153,13 @@ class Stage:
         return daemon
 
     @contextmanager
-    def serving(self, hosts: Sequence[str], options: str) -> Iterator[None]:
-        """Run the service with one task for each entry of `hosts`, and the clients' requests."""
+    def serving(
+        self, hosts: Sequence[str], options: str, *, check: str = _LISTENS, pools: bool = False
+    ) -> Iterator[None]:
+        """Run the service with one task for each entry of `hosts`, and the clients' requests.
+
+        `check` is the health check. `pools` adds the clients that keep their connections open.
+        """
         if self.swarm.leader() != "m1":
             self._swarmnet("raft transfer-leader m1")
             self.wait_for_nodes()
@@ -150,13 +168,17 @@ class Stage:
         self._swarmnet(
             f"service create -d --name web --network net --publish 8080:8000 {options}"
             " --env TASK={{.Task.ID}} --health-start-period 60s --health-start-interval 1s --health-cmd",
-            *(_LISTENS, "host", *_APP, "server", "8000"),
+            *(check, "host", *_APP, "server", "8000"),
         )
         wait_until(lambda: self.placement() == sorted(hosts), f"the service runs on {', '.join(hosts)}")
         self.set_availability(others, types.AVAILABILITY_ACTIVE)
         _SWITCH.touch()
         self.wait_for_answers(len(hosts))
+        if pools:
+            _POOL_SWITCH.touch()
+            self.wait_for_answers(len(hosts))
         yield
+        _POOL_SWITCH.unlink(missing_ok=True)
         _SWITCH.unlink()
         self._swarmnet("service rm web")
 
@@ -200,11 +222,13 @@ class Stage:
         """Wait until each client's latest requests have all succeeded, and have reached that many tasks."""
         start_s = time.monotonic()
 
-        def is_served(log: RequestLog) -> bool:
-            servers = {each.server for each in log.since(start_s)[-_WARM_REQUESTS:]}
-            return "" not in servers and len(servers) == tasks
+        def is_served(client: str) -> bool:
+            servers = [each.server for each in self._logs[client].since(start_s)[-_WARM_REQUESTS:]]
+            if client in POOLS:  # whose few connections need not reach every task
+                return all(servers) and len(servers) >= availability_app.POOL_SIZE
+            return all(servers) and len(set(servers)) == tasks
 
-        wait_until(lambda: all(map(is_served, self._logs.values())), "the clients reach all tasks")
+        wait_until(lambda: all(map(is_served, self._logs)), "the clients reach all tasks")
 
     def wait_for_nodes(self) -> None:
         def has_session(host: str) -> bool:

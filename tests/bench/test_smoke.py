@@ -13,7 +13,7 @@ import pytest
 
 ROOT: Final = Path(__file__).parents[2]
 FIGURES: Final = {
-    "availability": 34,
+    "availability": 65,
     "balancer": 3,
     "baseline": 2,
     "cli": 7,
