@@ -326,6 +326,6 @@ def test_unnumbered_probes_show_no_packet_loss(seed):
 
 def test_heavy_loss_does_not_lower_the_mtu(seed):
     pair = Pair(seed, loss=0.5)
-    pair.a.interface = pair.b.interface = 1500
-    pair.run(1800)
+    pair.a.interface = pair.b.interface = 580  # one step above the floor, where loss misleads most easily
+    pair.run(1200)
     assert {mtu for end in (pair.a, pair.b) for *_, mtu in end.changes} == {0}
