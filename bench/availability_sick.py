@@ -62,7 +62,7 @@ def stall_leader(stage: Stage) -> Iterator[Figure]:
         return {task.meta.id for name in ("web", "client") for task in others.running(name).values()}
 
     def runs_new_task() -> bool:
-        services = others.call("ListServices", control.ListServicesRequest()).services
+        services = others.call("ListServices", control.ListRequest()).services
         if any(each.service.spec.name == "new" for each in services):
             return bool(others.running("new"))
         _ask(stage, "service create -d --name new --constraint node.hostname!=m1 host sleep infinity")
@@ -75,7 +75,10 @@ def stall_leader(stage: Stage) -> Iterator[Figure]:
     with stage.serving(WORKERS, "--mode global"):
         before = running_tasks()
         with _disk_fault(stage, Lab.freeze_disk, "m1"), stage.counting() as window:
-            with _watching_status(stage, case, "m1", "stalled") as named, ThreadPoolExecutor(1) as pool:
+            with (
+                _watching_status(stage, case, "m1", "managers.*stalled") as named,
+                ThreadPoolExecutor(1) as pool,
+            ):
                 started = pool.submit(_time_until, stage, runs_new_task, _STALL_S)
                 _time_until(stage, record_down_workers, _STALL_S)
             yield named.result()
