@@ -73,6 +73,7 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_other_programs.py::test_unencrypted_networks_coexist_with_other_programs",
         "e2e/test_cluster_store_zookeeper_consul.py",  # kv, and the same lab with etcd
         "e2e/test_long_running_clients.py::test_example_survives_faults_expiry_and_a_rotation",
+        "e2e/test_sick_worker.py",  # unit/worker/orchestrator/test_host_condition.py, and explore
         "e2e/test_fleet.py",  # unit/cli/lab/test_hosts.py, and the smaller labs
         "e2e/test_returning_address.py",  # explore, and unit/manager/orchestrator/test_address_handover.py
         "e2e/test_departures.py",  # unit/worker/test_departure.py, and explore

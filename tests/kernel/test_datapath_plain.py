@@ -95,6 +95,20 @@ def test_virtual_ip_balances_over_tasks_on_all_hosts(pair: tuple[Host, Host]) ->
     assert min(answered.values()) > 0
 
 
+def test_running_task_gets_its_virtual_ip_once_a_failed_probe_succeeds(lab, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("swarmnet.worker.network.abilities.BACK_ENDS", ())
+        host = lab.host("w1")
+    virtual, state = VirtualIp("10.0.1.2", (task_ip(host),)), desired(host, encrypted=False)
+    state = replace(state, networks=(replace(state.networks[0], virtuals=(virtual,)),))
+    assert not host.apply(state).balanced
+    host.run(host.datapath.probe_again())
+    report = host.apply(state)
+    assert (4 in report.balanced, report.repairs) == (True, {})
+    with host.here(lambda: _server(host)):
+        host.here(lambda: _client(host, virtual.address)).close()
+
+
 def _server(host: Host) -> socket.socket:
     path = host.datapath.sandbox_namespace(task_id(host))
     with Namespaces(path.parent).entered(path.name):

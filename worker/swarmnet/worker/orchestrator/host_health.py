@@ -94,19 +94,24 @@ class ProbedHealth(HostHealth):
                 self._checked = time.monotonic(), await self._probe(_Depth.LAUNCH)
             return self._checked[1]
 
-    async def run(self) -> None:
-        """Probe the host until cancelled."""
+    async def run(self, is_suspect: Callable[[], bool] = lambda: False) -> None:
+        """Probe the host until cancelled.
+
+        While `is_suspect`, the polls try a launch too: a task without a sandbox never reaches `check`.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow_largest())
             for count in itertools.count():
                 async with self._probing:
-                    if self._fault is None:
-                        await self._probe(_Depth.LOOK if count % _POLLS_PER_WRITE else _Depth.WRITE)
-                    else:
-                        await self._probe(
-                            _Depth.LAUNCH if self._fault.cause is Cause.PROCESSES else _Depth.WRITE
-                        )
+                    await self._probe(self._depth_of_poll(count, is_suspect=is_suspect()))
                 await asyncio.sleep(until_tick_s(_POLL_S))
+
+    def _depth_of_poll(self, count: int, *, is_suspect: bool) -> _Depth:
+        if self._fault is not None:
+            return _Depth.LAUNCH if self._fault.cause is Cause.PROCESSES else _Depth.WRITE
+        if count % _POLLS_PER_WRITE:
+            return _Depth.LOOK
+        return _Depth.LAUNCH if is_suspect and count else _Depth.WRITE
 
     async def _probe(self, depth: _Depth) -> str:
         """Run one round, publish the verdict, and return the reason that this round found."""

@@ -19,9 +19,11 @@ def run() -> None:
     """Exit with 0, or with the failed step on stderr."""
     step = "create namespaces"
     try:
-        libc.unshare(_NAMESPACES)
+        libc.unshare(_NAMESPACES | libc.CLONE_NEWNET)
         step = "change mounts"
         rootfs.make_mounts_private()
+        step = "call mount_setattr, which needs Linux 5.12"
+        rootfs.make_root_read_only()
         step = "fork"
         if os.fork() == 0:
             os._exit(0)
