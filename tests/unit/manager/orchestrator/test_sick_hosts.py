@@ -6,6 +6,8 @@ from tests.unit import local_raft as local
 from tests.unit.manager.orchestrator.test_evictions import drain, on_w1, watch
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
+from swarmnet.core.store.state import Transaction
 
 NEVER = {"condition": types.RESTART_CONDITION_NONE}
 
@@ -128,3 +130,27 @@ def test_stateful_slot_waits_for_its_unkillable_task(cause):
     host.end(id_, types.TASK_STATE_FAILED)
     world.settle()
     assert (len(world.starts), len(world.processes("app"))) == (2, 1)
+
+
+def test_only_a_new_run_makes_an_unkillable_task_reachable_again():
+    world = on_w1(1, stateful=True)
+    id_ = world.tasks("app")[0].meta.id
+    for report, unreachable in (
+        ({"unkillable": True}, True),
+        ({}, True),
+        ({"local_restarts": {"count": 1}}, False),
+    ):
+        world.statuses.offer("node-w1", [TaskStatus(task_id=id_, state=RUNNING, **report)])
+        local.settle(world.state, *world.plans, now=world.now)
+        assert [each.unreachable for each in world.tasks("app")] == [unreachable]
+
+
+def test_refused_new_tasks_do_not_hold_up_another_services_removal():
+    world = World(local.service("large", 0), local.service("hog", 1))
+    world.set_spec("large", replicas=500)
+    world.set_spec("hog", replicas=0)
+    planned = set()
+    for _ in range(3):  # as on a full disk, nothing is committed
+        world.plans[2](transaction := Transaction(world.state), world.now)
+        planned |= {each.spec.name for each in transaction.put_objects(types.Task)}
+    assert planned == {"large", "hog"}
