@@ -8,10 +8,13 @@ from swarmnet.worker.orchestrator.lifecycle import (
     Adopted,
     Exited,
     Goal,
+    HostFault,
     Life,
     Observed,
     Phase,
     Progress,
+    Unhealthy,
+    Unkillable,
     Work,
     step,
     work_for,
@@ -27,6 +30,9 @@ EVENTS = [
     *map(Adopted, (TaskStatus(task_id="t"), RUNNING, COMPLETE)),
     *(Exited(result, held) for result in (COMPLETE, INTERRUPTED) for held in (False, True)),
     Progress("slow"),
+    HostFault("stalled"),
+    Unhealthy("unhealthy"),
+    Unkillable(),
     Progress("starting", types.TASK_REASON_STARTING),
     Observed(is_serving=False),
     Observed(is_serving=True),
@@ -59,7 +65,8 @@ def test_status_only_advances_and_an_end_is_final(transitions):
 def test_task_that_may_have_processes_ends_only_on_the_word_of_its_back_end(transitions):
     for before, event, after in transitions:
         if after.phase is Phase.ENDED and before.phase not in (Phase.FETCHING, Phase.HELD, Phase.ENDED):
-            assert isinstance(event, (Exited, Adopted)) or event is Phase.FETCHING
+            is_given_up = isinstance(event, HostFault) and before.phase is Phase.CREATING
+            assert isinstance(event, (Exited, Adopted)) or event is Phase.FETCHING or is_given_up
 
 
 def test_stopped_task_never_launches_and_ends_as_shut_down(transitions):
@@ -68,6 +75,20 @@ def test_stopped_task_never_launches_and_ends_as_shut_down(transitions):
         if before.goal >= Goal.STOP and after.phase is not before.phase:
             assert after.phase not in (Phase.FETCHING, Phase.CREATING, Phase.LAUNCHING, Phase.HELD)
             assert after.phase is not Phase.ENDED or after.status.state == types.TASK_STATE_SHUTDOWN
+
+
+def test_host_is_blamed_only_for_a_task_that_never_ran(transitions):
+    for before, _, after in transitions:
+        if after.status.host_fault:
+            assert before.status.state != RUNNING.state
+            assert after.status.state == types.TASK_STATE_REJECTED
+
+
+def test_unkillable_task_is_withdrawn_and_stays_so_until_it_ends(transitions):
+    for before, _, after in transitions:
+        assert after.is_withdrawn or not after.status.unkillable
+        if before.status.unkillable:
+            assert after.status.unkillable == (after.phase is not Phase.ENDED)
 
 
 def test_withdrawn_task_never_serves_again(transitions):

@@ -15,6 +15,7 @@ from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.worker.orchestrator.task_spec import has_ended
 
 NEVER_STARTED: Final = "stopped before it started"
+_UNKILLABLE: Final = "its processes outlive SIGKILL, as on a stalled disk or a dead mount"
 _DISCONNECTED: Final = "stopped because it had lost its network namespace"
 
 
@@ -27,6 +28,7 @@ class Phase(IntEnum):
     LAUNCHING = auto()  # processes may exist, but cannot be signalled yet
     STARTED = auto()
     FAILING = auto()  # unhealthy or dying, so it must get no more clients
+    ABORTING = auto()  # its start was given up, but could still go on to run the command
     HELD = auto()  # exited during a host shutdown; a reported end could bring a replacement to this host
     ENDED = auto()
 
@@ -42,10 +44,13 @@ class Goal(IntEnum):
 
 class Work(Enum):
     START = auto()
+    DETECT_STALL = auto()
     ABANDON_IF_STUCK = auto()
+    ABORT = auto()
     WATCH = auto()
     RECORD_STOP = auto()
     STOP = auto()
+    DETECT_UNKILLABLE = auto()
     FINISH = auto()
     REMOVE = auto()
 
@@ -68,6 +73,23 @@ class Observed:
 
 
 @dataclass(frozen=True, slots=True)
+class Unhealthy:
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class HostFault:
+    """The event that the host keeps the run from reaching its command."""
+
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Unkillable:
+    """The event that the run's processes have outlived SIGKILL."""
+
+
+@dataclass(frozen=True, slots=True)
 class Exited:
     """The event that the run has no process left, and will get none."""
 
@@ -75,12 +97,12 @@ class Exited:
     during_shutdown: bool = False
 
 
-Event = Phase | Goal | Adopted | Progress | Observed | Exited
+Event = Phase | Goal | Adopted | Progress | Observed | Unhealthy | HostFault | Unkillable | Exited
 
 _NEXT: Final = {
     Phase.UNCONFIRMED: {Phase.FETCHING},
     Phase.FETCHING: {Phase.CREATING},
-    Phase.CREATING: {Phase.LAUNCHING},
+    Phase.CREATING: {Phase.LAUNCHING, Phase.FETCHING},
     Phase.LAUNCHING: {Phase.STARTED, Phase.FETCHING},  # back, after an engine's outage undid the start
     Phase.STARTED: {Phase.FAILING},
 }
@@ -92,19 +114,35 @@ class Life:
     phase: Phase
     goal: Goal = Goal.RUN
     held: TaskStatus | None = None
-    """The unreported result, in phase HELD."""
+    """The unreported result, in the phases ABORTING and HELD."""
 
     @property
     def is_withdrawn(self) -> bool:
-        return self.phase in (Phase.FAILING, Phase.HELD)
+        return self.phase in (Phase.FAILING, Phase.ABORTING, Phase.HELD)
+
+    @property
+    def is_starting(self) -> bool:
+        return Phase.FETCHING <= self.phase <= Phase.STARTED and self.status.state != types.TASK_STATE_RUNNING
+
+    @property
+    def is_ending(self) -> bool:
+        """True if the run may have processes, and they are expected to exit."""
+        is_stopping = self.phase is Phase.STARTED and self.goal is not Goal.RUN
+        return is_stopping or self.phase in (Phase.FAILING, Phase.ABORTING)
 
 
 def step(life: Life, event: Event) -> Life:
     """Return the state after an event. An event that does not fit the state changes nothing."""
     if life.phase is Phase.ENDED:
         return replace(life, goal=Goal.FORGET) if event is Goal.FORGET else life
+    if isinstance(event, Unhealthy | HostFault | Unkillable):
+        return _after_fault(life, event)
     if life.held is not None:
-        return _release(life, life.held, event)
+        return (_release if life.phase is Phase.HELD else _abort)(life, life.held, event)
+    return _advance(life, event)
+
+
+def _advance(life: Life, event: Event) -> Life:
     match event:
         case Goal():
             life = replace(life, goal=max(life.goal, event))
@@ -129,14 +167,41 @@ def work_for(life: Life) -> list[Work]:
     is_stopping = life.goal is not Goal.RUN
     needed = {
         Work.START: life.phase < Phase.STARTED,
+        Work.DETECT_STALL: life.is_starting,
+        Work.ABORT: life.phase is Phase.ABORTING,
         Work.ABANDON_IF_STUCK: life.phase is Phase.CREATING and is_stopping,
         Work.WATCH: life.phase in (Phase.STARTED, Phase.FAILING),
         Work.RECORD_STOP: life.goal >= Goal.STOP,
         Work.STOP: life.phase in (Phase.STARTED, Phase.FAILING) and is_stopping,
+        Work.DETECT_UNKILLABLE: life.is_ending and not life.status.unkillable,
         Work.FINISH: life.phase is Phase.ENDED,
         Work.REMOVE: life.phase is Phase.ENDED and life.goal is Goal.FORGET,
     }
     return [work for work, is_needed in needed.items() if is_needed]
+
+
+def _after_fault(life: Life, event: Unhealthy | HostFault | Unkillable) -> Life:
+    status = copy(life.status)
+    status.state, status.reason = max(status.state, types.TASK_STATE_PREPARING), types.TASK_REASON_UNSPECIFIED
+    match event:
+        case HostFault(message) if life.is_starting:
+            result = TaskStatus(state=types.TASK_STATE_REJECTED, message=message, host_fault=True)
+            if life.phase < Phase.LAUNCHING:
+                return _end(life, result)
+            return replace(life, phase=Phase.ABORTING, held=result)
+        case Unhealthy(message) if life.phase is Phase.STARTED:
+            status.message = message
+        case Unkillable() if life.is_ending:
+            status.message, status.unkillable = _UNKILLABLE, True
+        case _:
+            return life
+    return replace(life, status=status, phase=max(life.phase, Phase.FAILING))
+
+
+def _abort(life: Life, result: TaskStatus, event: Event) -> Life:
+    if isinstance(event, Goal):
+        return replace(life, goal=max(life.goal, event))
+    return _end(life, result) if isinstance(event, Exited) else life
 
 
 def _release(life: Life, result: TaskStatus, event: Event) -> Life:
@@ -151,6 +216,8 @@ def _status_after(life: Life, event: Progress | Observed) -> TaskStatus:
     is_starting = life.goal is Goal.RUN and status.state != types.TASK_STATE_RUNNING
     status.state = max(status.state, types.TASK_STATE_PREPARING)
     if isinstance(event, Progress):
+        if life.phase is Phase.FAILING and status.message and not status.reason:
+            return status  # the cause of the failure stays
         if is_starting or not event.reason:  # only the steps of a start have reasons
             status.message, status.reason = event.message, event.reason
         return status

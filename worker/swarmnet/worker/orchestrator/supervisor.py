@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -21,7 +21,18 @@ from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.orchestrator import lifecycle
 from swarmnet.worker.orchestrator.host_health import HostHealth
-from swarmnet.worker.orchestrator.lifecycle import Adopted, Event, Exited, Goal, Life, Phase, Progress, Work
+from swarmnet.worker.orchestrator.lifecycle import (
+    Adopted,
+    Event,
+    Exited,
+    Goal,
+    HostFault,
+    Life,
+    Phase,
+    Progress,
+    Unkillable,
+    Work,
+)
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process import shutdown
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
@@ -30,6 +41,13 @@ from swarmnet.worker.threads import Threads
 log = structlog.get_logger()
 _STUCK_START_S: Final = 15.0
 """How long a stopped task waits for the creation of its files, for example on an unresponsive disk."""
+_TICK_S: Final = 1.0
+"""The unit of the limits below. Counting ticks excuses the time in which the worker itself did not run."""
+_UNKILLABLE_TICKS: Final = 10
+_FAULT_TICKS: Final = 5
+"""How long a start that is under way waits for a stalled host."""
+_STEP_TICKS: Final = 120
+"""The limit on a step of a start that takes a moment on a sound host."""
 
 Found = Callable[[Claim, TaskStatus, bool], None]
 """The callback for an adopted task: its claim, its status, and whether a stop was recorded for it."""
@@ -60,6 +78,15 @@ class Backend(Protocol):
     async def kill(self, run: Run) -> None:
         """Kill the task, and wait until it has no process."""
 
+    async def abort(self, run: Run) -> None:
+        """Return once a start that hangs can no longer run the task's command."""
+
+    async def is_dying(self, run: Run) -> bool:
+        """Report whether the task has been killed, but has not exited."""
+
+    async def undo_start(self, task_id: str, /) -> None:
+        """Free the disk space that a failed start has taken."""
+
     async def finish(self, end: TaskStatus) -> None:
         """Release what only a live task needs, and keep the result for the next worker process."""
 
@@ -86,6 +113,10 @@ class Run:
     earlier: TaskStatus | None = None
     """The end of the previous run. The next worker process must find it until this run has started."""
     state_since: float = 0.0
+    is_mesh: bool = False
+    """True for the routing mesh's task, which no other node could take over."""
+    step: str = ""
+    """The current `short_step`, if any."""
     jobs: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
     """The lock that keeps the changes to the task's records in order."""
@@ -103,6 +134,15 @@ class Run:
 
     def explain(self, text: str, reason: types.TaskReason.ValueType = types.TASK_REASON_UNSPECIFIED) -> None:
         self.report(Progress(text, reason))
+
+    @contextmanager
+    def short_step(self, what: str) -> Iterator[None]:
+        """Mark a step before the command runs that only a sick host makes long. Any thread may call this."""
+        self.step = what
+        try:
+            yield
+        finally:
+            self.step = ""
 
 
 class Supervisor:
@@ -141,6 +181,10 @@ class Supervisor:
         """Return the ids of the live tasks that must get no more clients."""
         return {id_ for id_, run in self._runs.items() if run.life.is_withdrawn}
 
+    def unkillable(self) -> set[str]:
+        """Return the ids of the tasks whose processes have outlived SIGKILL, and still exist."""
+        return {id_ for id_, run in self._runs.items() if run.life.status.unkillable}
+
     def claims(self) -> Mapping[str, Claim]:
         """Return the claim of every task that may have processes, by task id."""
         return {id_: run.claim for id_, run in self._runs.items() if self.is_alive(id_)}
@@ -161,7 +205,7 @@ class Supervisor:
             backend = self._backend_for(spec)
             phase = Phase.UNCONFIRMED if backend.may_have(spec.task_id) else Phase.FETCHING
             run = self._add(spec.task_id, backend, spec.claim, phase)
-        run.spec = spec
+        run.spec, run.is_mesh = spec, spec.service_spec.mesh
         self._drive(run, run.life)
 
     def stop(self, task_id: str) -> None:
@@ -241,13 +285,27 @@ class Supervisor:
             case Work.ABANDON_IF_STUCK:
                 await asyncio.sleep(_STUCK_START_S)
                 run.report(Exited(TaskStatus()))
+            case Work.DETECT_STALL if not run.is_mesh:
+                run.report(HostFault(await self._wait_for_stall(run)))
+            case Work.ABORT:
+                await run.backend.abort(run)
+                run.report(Exited(TaskStatus()))
+            case Work.DETECT_UNKILLABLE:
+                await _wait_until_unkillable(run)
+                run.report(Unkillable())
             case Work.WATCH:
                 run.report(await _kill_on_error(run, self._watch(run)))
+            case Work.STOP:
+                await run.backend.stop(run)
+            case _:
+                await self._write(run, work)
+
+    async def _write(self, run: Run, work: Work) -> None:
+        """Do the work that waits for the disk. No status depends on it."""
+        match work:
             case Work.RECORD_STOP if run.life.goal is Goal.STOP:  # a forgotten task needs no record
                 async with run.writing:
                     await run.backend.record_stop(run.task_id)
-            case Work.STOP:
-                await run.backend.stop(run)
             case Work.FINISH:
                 async with run.writing:
                     await run.backend.finish(run.life.status)
@@ -257,13 +315,40 @@ class Supervisor:
 
     async def _start(self, run: Run) -> Event:
         assert run.spec is not None, "an adopted task is not started"
+        if self._health.fault and run.life.is_starting and not run.is_mesh:
+            return HostFault(_blame_host(self._health.fault))
         async with run.writing:
             pass  # the previous run has now been cleaned up
         try:
             await run.backend.start(run, run.spec, partial(self._enter, run))
         except SwarmnetError as error:
-            return Exited(TaskStatus(state=types.TASK_STATE_REJECTED, message=error.message))
+            result = TaskStatus(state=types.TASK_STATE_REJECTED, message=error.message)
+            return Exited(await self._judge_rejection(run, result))
         return Phase.STARTED
+
+    async def _judge_rejection(self, run: Run, result: TaskStatus) -> TaskStatus:
+        """Blame the host for a failed start if it is sick even without that start's files."""
+        if run.is_mesh or run.life.goal is not Goal.RUN:
+            return result
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_STUCK_START_S):
+                await run.backend.undo_start(run.task_id)
+        if fault := await self._health.check():
+            result.message, result.host_fault = f"{result.message}; {_blame_host(fault)}", True
+        return result
+
+    async def _wait_for_stall(self, run: Run) -> str:
+        """Return why a start hangs, once it does. Pulls and copies have no limit while the disk answers."""
+        step, in_step, stalled = "", 0, 0
+        while in_step < _STEP_TICKS:
+            await asyncio.sleep(_TICK_S)
+            step, in_step = run.step, in_step + 1 if step and step == run.step else 0
+            # Other faults make the start fail, and it may have caused them.
+            fault = self._health.fault if self._health.is_stalled else ""
+            stalled = stalled + 1 if fault and (step or run.life.phase < Phase.LAUNCHING) else 0
+            if stalled >= _FAULT_TICKS:
+                return _blame_host(fault)
+        return f"gave up after {_STEP_TICKS * _TICK_S:g} s of {step}; check its host for a dead mount"
 
     async def _enter(self, run: Run, phase: Phase) -> None:
         """Let a start go on to `phase`. Raise FailedPrecondition if the task was stopped."""
@@ -276,6 +361,8 @@ class Supervisor:
 
     async def _watch(self, run: Run) -> Event:
         result = await run.backend.watch(run)
+        if result.state == types.TASK_STATE_REJECTED:
+            result = await self._judge_rejection(run, result)
         return Exited(result, await self._threads.run(shutdown.in_progress, self._state_dir))
 
     async def _remove(self, run: Run) -> None:
@@ -286,6 +373,17 @@ class Supervisor:
             del self._runs[run.task_id]
         run.gone.set()
         self._changed()
+
+
+def _blame_host(fault: str) -> str:
+    return f"its host cannot run tasks: {fault}"
+
+
+async def _wait_until_unkillable(run: Run) -> None:
+    ticks = 0
+    while ticks <= _UNKILLABLE_TICKS:
+        await asyncio.sleep(_TICK_S)
+        ticks = ticks + 1 if await run.backend.is_dying(run) else 0
 
 
 async def _kill_on_error(run: Run, work: Awaitable[Event]) -> Event:

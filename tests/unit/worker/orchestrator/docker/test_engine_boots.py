@@ -1,5 +1,6 @@
 """Container tasks when the worker starts before the engine, and after a restart of their host."""
 
+import os
 from contextlib import asynccontextmanager
 from pathlib import Path
 from unittest.mock import create_autospec
@@ -33,7 +34,7 @@ def spec(id_, service):
 class Host:
     def __init__(self, folder, monkeypatch):
         self.folder, self.patch, self.engine = folder, monkeypatch, FakeEngine(folder / "docker.sock")
-        self.engine.container["State"]["Pid"] = "self"
+        self.engine.container["State"]["Pid"] = os.getpid()
         monkeypatch.setattr(containers, "_ENGINE_POLL_S", 0.01)
 
     @asynccontextmanager

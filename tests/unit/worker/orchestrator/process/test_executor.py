@@ -58,7 +58,8 @@ def namespace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 class Bench:
     """A process executor with helpers to start one task and wait for its status."""
 
-    def __init__(self, state_dir: Path, namespace: Path) -> None:
+    def __init__(self, state_dir: Path, namespace: Path, health=None) -> None:
+        self.health = health
         self.state_dir = state_dir
         self.namespace = namespace
         self.changes = asyncio.Event()
@@ -67,7 +68,7 @@ class Bench:
     def make(self) -> Supervisor:
         images = ImageStore(self.state_dir / "store", self.state_dir / "images")
         self.backend = Executor(self.state_dir, images, (self.state_dir,))
-        return Supervisor([self.backend], self.state_dir, self.changes.set)
+        return Supervisor([self.backend], self.state_dir, self.changes.set, self.health)
 
     def start(
         self,

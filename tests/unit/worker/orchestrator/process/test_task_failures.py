@@ -24,7 +24,7 @@ from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.process.taskdir import TaskDirectory
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
-from swarmnet.worker.orchestrator.shim import shim
+from swarmnet.worker.orchestrator.shim.status_file import StatusFile
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 from swarmnet.worker.threads import Threads
 
@@ -63,7 +63,8 @@ def test_final_status_survives_a_power_failure(
     folder = tmp_path / "tasks" / TASK
     folder.mkdir(parents=True)
     power = Power(folder.parent, monkeypatch)
-    shim.write_status(str(folder), synced=synced, state="ended", code=3)
+    file = StatusFile(str(folder))
+    file.end(code=3) if synced else file.update(state="running")
     power.cut()
     status = TaskDirectory(folder).status()
     assert (status.state, status.code) == (("ended", 3) if synced else ("", 0))

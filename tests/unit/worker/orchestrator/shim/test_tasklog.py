@@ -116,3 +116,16 @@ def test_new_writer_continues_a_rotated_log(tmp_path, torn):
         file.write(torn)
     tasklog.Writer(folder, 50).feed("o", b"new\n", 2)
     assert [each.data for each in tasklog.read(folder, position)[0]] == [b"new"]
+
+
+def test_log_resumes_after_a_failed_rotation(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError("no inodes")
+
+    writer = Writer(str(tmp_path), 50)
+    writer.feed("o", b"first\n", 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(tasklog.os, "open", refuse)
+        writer.feed("o", b"x" * 50 + b"\nlost\n", 2)
+    writer.feed("o", b"again\n", 3)
+    assert logged(tmp_path, read(str(tmp_path), 0)[1]) == [b"again"]

@@ -52,7 +52,11 @@ class History:
             ran_s=0 if self.running_at is None else ended_at - self.running_at,
         )
         rejections = self.rejections + 1 if end.state == types.TASK_STATE_REJECTED else 0
-        return History(counted, rejections=rejections, was_reported=self.was_reported)
+        return History(
+            self.restarts if end.host_fault else counted,
+            rejections=rejections,
+            was_reported=self.was_reported,
+        )
 
     def obstacle(
         self,
@@ -68,7 +72,9 @@ class History:
         if end.state not in EXITED or end.host_restarted:
             return "it was stopped"
         used = earlier, restarts.local_attempts(self.restarts, task.spec_version)
-        if not restarts.allows(spec.restart, end.state, boot_time + (self.ended_at or 0), used):
+        if not end.host_fault and not restarts.allows(
+            spec.restart, end.state, boot_time + (self.ended_at or 0), used
+        ):
             if restarts.allows(spec.restart, end.state, 0, ()):
                 return f"it has used up --restart-max-attempts {spec.restart.max_attempts}"
             return "its --restart-condition does not allow it"

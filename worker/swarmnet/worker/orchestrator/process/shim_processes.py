@@ -6,6 +6,7 @@ copied to another disk or restored from a backup, because the shim then locks a 
 
 from __future__ import annotations
 
+import signal
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -14,6 +15,8 @@ from swarmnet.worker.orchestrator.process.private import is_host_root_process
 
 _SHIM: Final = "shim.run()"
 _PF_EXITING: Final = 0x4
+_PARENT, _FLAGS, _THREADS, _PENDING, _EXIT_CODE = 1, 6, 17, 28, 49
+"""Fields of /proc/PID/stat, counting from the state."""
 
 
 def directory_of(pid: int) -> Path | None:
@@ -36,9 +39,34 @@ def _is_on_this_host(pid: int) -> bool:
 def is_exiting(pid: int) -> bool:
     """Report whether a process is in the middle of its exit, where a keeper waits for its pid namespace."""
     with suppress(OSError, IndexError):  # the process has exited
-        stat = Path("/proc", str(pid), "stat").read_bytes().rpartition(b")")[2].split()
-        return stat[0] != b"Z" and bool(int(stat[6]) & _PF_EXITING)
+        stat = _stat(pid)
+        return stat[0] != b"Z" and bool(int(stat[_FLAGS]) & _PF_EXITING)
     return False
+
+
+def is_dying(pid: int) -> bool:
+    """Report whether a process is exiting or has SIGKILL pending, but still has a thread."""
+    with suppress(OSError, IndexError):
+        if (stat := _stat(pid))[0] == b"Z":
+            return int(stat[_THREADS]) > 1
+        return bool(int(stat[_FLAGS]) & _PF_EXITING or int(stat[_PENDING]) & 1 << (signal.SIGKILL - 1))
+    return False
+
+
+def parent_of(pid: int) -> int:
+    with suppress(OSError, IndexError):
+        return int(_stat(pid)[_PARENT])
+    return 0
+
+
+def wait_status(pid: int) -> int | None:
+    """Return a zombie's wait status, or None for a live process. Raise OSError if it has been reaped."""
+    stat = _stat(pid)
+    return int(stat[_EXIT_CODE]) if stat[0] in (b"Z", b"X") else None
+
+
+def _stat(pid: int) -> list[bytes]:
+    return Path("/proc", str(pid), "stat").read_bytes().rpartition(b")")[2].split()
 
 
 def by_directory() -> dict[Path, int]:

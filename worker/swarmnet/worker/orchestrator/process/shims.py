@@ -11,6 +11,7 @@ import os
 import select
 import signal
 import socket
+import termios
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -19,6 +20,7 @@ from typing import Final
 import structlog
 
 from swarmnet.host.system import libc
+from swarmnet.worker.orchestrator.process import shim_processes
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.orchestrator.process.taskdir import Launch, Status, TaskDirectory
 from swarmnet.worker.orchestrator.shim.fork_server import LOCK_FD, READY_FD, SOCKET_FD
@@ -42,6 +44,17 @@ def open_pidfd(directory: TaskDirectory) -> int:
         if directory.is_alive():
             return pidfd
         os.close(pidfd)
+    return -1
+
+
+def open_keeper(status: Status) -> int:
+    """Return a pidfd for the task's keeper, or -1 if its shim has none."""
+    with suppress(ProcessLookupError):
+        if status.init:
+            pidfd = libc.pidfd_open(status.init)
+            if shim_processes.parent_of(status.init) == status.pid:
+                return pidfd
+            os.close(pidfd)
     return -1
 
 
@@ -80,15 +93,30 @@ async def readable(*descriptors: int) -> None:
             loop.remove_reader(each)
 
 
-async def unhealthy_or_gone(pidfd: int, status: Status) -> None:
-    """Wait until the shim finds its running task unhealthy, or exits."""
+async def readable_within(descriptor: int, limit_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limit_s):
+            await readable(descriptor)
+    return is_readable(descriptor)
+
+
+def is_readable(descriptor: int) -> bool:
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+async def wait_for_alarm(status: Status, *pidfds: int) -> bool:
+    """Wait until the task is unhealthy or one of the processes exits. Report whether it is unhealthy."""
     with suppress(OSError):  # the shim has just exited
         alarm = os.open(f"/proc/{status.pid}/fd/{status.alarm}", os.O_RDONLY | os.O_NONBLOCK)
         try:
-            return await readable(pidfd, alarm)
+            await readable(alarm, *pidfds)
+            return any(fcntl.ioctl(alarm, termios.FIONREAD, bytes(4)))  # EOF is no alarm
         finally:
             os.close(alarm)
-    return await readable(pidfd)
+    await readable(*pidfds)
+    return False
 
 
 class ShimStarter:

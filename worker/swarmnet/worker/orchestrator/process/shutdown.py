@@ -41,7 +41,8 @@ def began_at(state_dir: Path) -> float | None:
 def clear(state_dir: Path) -> None:
     """Remove the marker of a host shutdown, so that the worker starts tasks again."""
     with suppress(OSError):  # on a read-only disk, no task could start anyway
-        (state_dir / _MARKER).unlink()
+        if in_progress(state_dir):  # unlinking even a missing file waits for a stalled disk
+            (state_dir / _MARKER).unlink()
 
 
 async def stop_tasks(state_dir: Path) -> None:

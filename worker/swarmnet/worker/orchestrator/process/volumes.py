@@ -127,7 +127,11 @@ def prepare(volume: Path, source: merged.Entry, user: tuple[int, int], *, durabl
         partial, complete = _staging(volume)
         if source and source[0].is_dir() and not complete.exists() and not any(volume.iterdir()):
             shutil.rmtree(partial, ignore_errors=True)
-            _copy(source, partial)
+            try:
+                _copy(source, partial)
+            except OSError:
+                shutil.rmtree(partial, ignore_errors=True)  # it may have filled the disk
+                raise
             if durable and any(partial.iterdir()):
                 _sync(partial)
             if volume.stat().st_uid == 0:

@@ -34,7 +34,7 @@ LOCK_FD = 4
 ERROR_LOG_FD = 5
 """The descriptor that becomes the shim's own stdout and stderr."""
 SOCKET_FD = FILES_FD + 1
-_CALLS = "capset mount prctl sethostname setns setrlimit signalfd syscall umount2 unshare"
+_CALLS = "capset memfd_create mount prctl sethostname setns setrlimit signalfd syscall umount2 unshare"
 """The C library functions that every shim calls. The server resolves them once for all its forks."""
 _DESCRIPTORS = SOCKET_FD - READY_FD
 _INT_BYTES = 4

@@ -12,7 +12,7 @@ import fcntl
 import os
 import time
 
-from swarmnet.worker.orchestrator.shim.supervision import HEALTHY, STARTING
+from swarmnet.worker.orchestrator.shim.supervision import HEALTHY, STARTING, UNHEALTHY
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Checks:
         self._health, self._run, self._report = health, run, report
         self._child = self._output = 0
         self._captured = b""
-        self._timed_out = self._unhealthy = False
+        self._unhealthy = False
         self._kill_at = 0.0
         self._deferred: tuple[float, bytes] | None = None
 
@@ -84,12 +84,14 @@ class Checks:
             self._record(False, reason)
             return
         if self._child:
-            self._timed_out, self._kill_at = True, time.monotonic() + 3600
             _kill_group(self._child)
+            os.close(self._output)
+            self._child = 0  # a check that hangs on a dead mount may never exit
+            self._record(False, b"the check timed out")
             return
         self._output, write_end = _signalling_pipe()
         self._captured = b""
-        self._timed_out, self._kill_at = False, time.monotonic() + self._health.timeout_s
+        self._kill_at = time.monotonic() + self._health.timeout_s
         try:
             self._child = os.fork()
         except OSError as error:  # the task is exiting, or has reached its limit of processes
@@ -120,12 +122,8 @@ class Checks:
         output = b" ".join(self._captured.split())
         os.close(self._output)
         self._child = 0
-        reason = (
-            b"the check timed out"
-            if self._timed_out
-            else output or b"exit status %d" % os.waitstatus_to_exitcode(status)
-        )
-        if status == signal.SIGKILL and not self._timed_out:
+        reason = output or b"exit status %d" % os.waitstatus_to_exitcode(status)
+        if status == signal.SIGKILL:
             self._defer_failure(reason)
         else:
             self._record(status == 0, reason)
@@ -137,7 +135,7 @@ class Checks:
         was_healthy = self._health.healthy
         if self._health.record(success, time.monotonic()):
             self._unhealthy = True
-            self._report(b"unhealthy: " + reason)
+            self._report(UNHEALTHY + reason)
         elif not was_healthy:
             self._report(HEALTHY if self._health.healthy else STARTING + reason)
 

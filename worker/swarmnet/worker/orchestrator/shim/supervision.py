@@ -6,7 +6,7 @@ import os
 import select
 import time
 
-from swarmnet.host.system.libc import check, libc
+from swarmnet.host.system.libc import check, libc, memfd_create
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,6 +23,8 @@ RELAYS = {number: signal.SIGRTMIN + number for number in range(1, signal.SIGWINC
 KEEPER_SIGNALS = (*WAITED_FOR, *RELAYS.values())
 HEALTHY = b"healthy"
 STARTING = b"starting: "
+UNHEALTHY = b"unhealthy: "
+STOPPING = b"stopping"
 REPORTS = "reports"
 _CHUNK = 64 * 1024
 _SFD_CLOEXEC = 0o2000000
@@ -32,6 +34,27 @@ MAX_POLL_MS = 3_600_000
 """The cap on one poll(2) timeout. The call accepts at most 24 days, and a grace period may be longer."""
 WITHDRAWAL_S = 1.0
 """The time in which an unhealthy task leaves DNS and load balancing, before it gets its stop signal."""
+
+
+class Reports:
+    """A keeper's reports. Workers open `notes` and `alarm` through /proc, as the shim may hang on its log."""
+
+    def __init__(self, to_shim: int) -> None:
+        self.to_shim = to_shim
+        self.notes = memfd_create("notes")
+        """A file with at most one line each for HEALTHY, UNHEALTHY and STOPPING."""
+        self.alarm, self._alarm_input = os.pipe()
+        """A pipe that stays readable once the task is unhealthy."""
+
+    def note(self, text: bytes) -> None:
+        os.write(self.notes, text + b"\n")
+
+    def send(self, text: bytes) -> None:
+        if not text.startswith(STARTING):
+            self.note(text)
+        if text.startswith(UNHEALTHY):
+            os.write(self._alarm_input, b"!")
+        os.write(self.to_shim, text + b"\n")
 
 
 class Supervisor:
@@ -55,8 +78,6 @@ class Supervisor:
         self._pipes, self._healthy, self._starting = dict(pipes), healthy, starting
         self._due: dict[int, float] = {}
         """When each signal that stops the task is to be sent."""
-        self.alarm, self._alarm_input = os.pipe()
-        """A pipe that stays readable once the task is unhealthy. Workers open it through /proc."""
         self._signals = open_signalfd(WAITED_FOR)
         self._poll = select.poll()
         for each in (*pipes, self._signals):
@@ -109,17 +130,15 @@ class Supervisor:
             self._starting(report.removeprefix(STARTING).decode(errors="replace"))
         else:
             self.unhealthy = report.decode(errors="replace")
-            os.write(self._alarm_input, b"!")
             self._stop(WITHDRAWAL_S)
 
     def _handle_signal(self) -> int | None:
         """Handle one pending signal. Return the task's exit status if it has exited, and otherwise None."""
         info = signal.sigtimedwait(WAITED_FOR, 0)
         if info is not None and info.si_signo == signal.SIGCHLD:
-            pid, status = os.waitpid(self._init, os.WNOHANG)
-            if pid:
-                code = os.waitstatus_to_exitcode(status)
-                return code if code >= 0 else 128 - code
+            # The keeper stays a zombie until the result is saved, so that a worker can read its exit status.
+            if ended := os.waitid(os.P_PID, self._init, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                return ended.si_status + (0 if ended.si_code == os.CLD_EXITED else 128)
         elif info is not None and info.si_signo != signal.SIGIO and not self.stopped:
             self.stopped = True
             self._stop()
