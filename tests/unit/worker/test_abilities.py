@@ -134,7 +134,7 @@ async def test_missing_abilities_are_probed_again_and_none_is_lost(monkeypatch):
     datapath = SimpleNamespace(start=start, probe_again=probe_again, abilities=[policy.absent("busy")])
     own = abilities.Abilities(datapath, lambda: reported.append(own.table), runs_tasks=True)
     await own.begin()
-    await own.run()
+    await asyncio.wait_for(own.run(), TIMEOUT_S)
     assert reported[-1] == [each.present() for each in (Ability.ESP, policy, memory, pids)]
 
 
