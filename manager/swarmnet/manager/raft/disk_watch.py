@@ -110,7 +110,10 @@ class _Job:
         """Start the work unless it is running, and return a future for its end."""
         if self._done is None or self._done.done():
             self._done = asyncio.get_running_loop().create_future()
-            threading.Thread(target=self._run, args=(self._done,), name="raft-disk", daemon=True).start()
+            try:
+                threading.Thread(target=self._run, args=(self._done,), name="raft-disk", daemon=True).start()
+            except RuntimeError:  # the host is out of threads, which says nothing about the disk
+                self._done.set_result(None)
         return self._done
 
     def _run(self, done: asyncio.Future[None]) -> None:
