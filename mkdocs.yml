@@ -16,7 +16,7 @@ nav:
   - Guides:
       - Networking: [networks.md, underlay.md, encryption.md, policy.md, egress-policy.md]
       - Workloads: [services.md, volumes.md, volume-backups.md, stacks.md, images.md, docker.md, runtimes.md, store-mode.md, api.md]
-      - Operations: [production.md, cluster.md, remote-access.md, certificates.md, recovery.md, upgrade.md, monitoring.md, troubleshooting.md]
+      - Operations: [production.md, cluster.md, remote-access.md, certificates.md, recovery.md, upgrade.md, monitoring.md, sick-hosts.md, troubleshooting.md]
   - Reference:
       - Timers, limits and exceptions: [network-reference.md, underlay-reference.md, encryption-reference.md, policy-reference.md, stack-reference.md, image-reference.md, runtime-reference.md, runtime-dns.md, cluster-reference.md, performance.md]
       - Interfaces:
