@@ -9,10 +9,12 @@ from tests.engine.engine import IMAGE
 from tests.engine.test_containers import engine
 from tests.timeouts import NEVER_S, TIMEOUT_S
 from tests.unit.worker.orchestrator.process.test_executor import TASK, health, namespace
+from tests.unit.worker.orchestrator.process.test_sick_disks import disk, frozen
 from tests.waiting import until, until_notified
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.orchestrator import supervisor
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.containers import EngineContainers
 from swarmnet.worker.orchestrator.docker.creation import ContainerFactory
@@ -25,7 +27,7 @@ from swarmnet.worker.orchestrator.process.executor import Executor
 from swarmnet.worker.orchestrator.process.shims import ShimStarter
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
-__all__ = ["engine", "namespace"]
+__all__ = ["disk", "engine", "namespace"]
 
 RUNNING, FAILED, SHUTDOWN = types.TASK_STATE_RUNNING, types.TASK_STATE_FAILED, types.TASK_STATE_SHUTDOWN
 UNTIL_TOLD = "echo up; until [ -e /run/flags/end ]; do sleep 0.05; done"
@@ -220,3 +222,15 @@ async def test_next_worker_completes_a_stop(node, monkeypatch):
     await node.restart_worker()
     (node.flags / "end").touch()
     await node.reached(types.TASK_STATE_COMPLETE)
+
+
+async def test_stopped_task_on_a_dead_mount_is_unkillable_until_the_thaw(disk, node, monkeypatch):
+    monkeypatch.setattr(supervisor, "_TICK_S", 0.05)
+    node.flags = disk
+    disk.chmod(0o777)
+    await node.run("trap '' TERM; echo up; while :; do : > /run/flags/file; done", grace_s=1)
+    with frozen(disk):
+        node.tasks.stop(TASK)
+        await node.until(lambda: node.tasks.unkillable() == {TASK})
+        assert node.status.state == RUNNING
+    assert not (await node.reached(SHUTDOWN)).unkillable

@@ -9,12 +9,14 @@ from tests.unit.worker.test_worker_agent import ENDPOINT, NET, TASK, Bench, assi
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.api.v1.types_pb2 import TASK_STATE_FAILED as FAILED
 from swarmnet.api.v1.types_pb2 import TASK_STATE_PREPARING as PREPARING
 from swarmnet.api.v1.types_pb2 import TASK_STATE_RUNNING as RUNNING
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.assignment import needed_images
 from swarmnet.worker.orchestrator.local_restarts import shared_storage
+from swarmnet.worker.orchestrator.local_restarts.history import History
 from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
 from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
@@ -303,3 +305,11 @@ async def test_shared_storage_is_found(monkeypatch, tmp_path, mount, kind):
 
     found = await shared_storage.SharedStorage(resolve).find(types.Task(spec={"mounts": [mount]}))
     assert found == (kind and f"/d is on shared storage ({kind})")
+
+
+def test_host_fault_uses_no_attempt():
+    task = types.Task(spec={"restart": {"max_attempts": 1}})
+    fault = TaskStatus(state=types.TASK_STATE_REJECTED, host_fault=True)
+    history = History().restarted(task, TaskStatus(state=FAILED), 0)
+    assert not history.obstacle(task, fault, earlier=types.RestartAttempts(), blob_ids=(), boot_time=0)
+    assert history.restarted(task, fault, 0).restarts == history.restarts
