@@ -120,6 +120,10 @@ _NIGHTLY_SIM: Final = " ".join(
         "sim/test_gossip_years.py::test_skipping_finds_the_same_suspicions_refutations_and_deaths",
     )
 )
+_NIGHTLY_PLANS: Final = " ".join(  # the plan `disks`, kernel/test_datapath_balancers.py, and unit tests
+    f"explore/test_explore.py::test_actions_and_faults_break_no_invariant[{each}]"
+    for each in ("connections", "loss", "sole-manager", "stalled-managers")
+)
 
 _WITHOUT_SLOW_CHECKS: Final = without(f"{_NIGHTLY_FAULTS} {_NIGHTLY_SIM}")
 _BENCH: Final = (Part("bench", _SMOKES, "-kernel"), Part("bench-esp", _SMOKES, "kernel"))
@@ -150,7 +154,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         ],
         # These two run alone: a lab that is short of CPU time drops packets.
         [Part("hitless", "hitless", "kernel")],
-        [Part("explore", "explore", "explore", labs=4)],
+        [Part("explore", f"explore {without(_NIGHTLY_PLANS)}", "explore", labs=4)],
     ],
     "test-nightly": [
         [
@@ -164,7 +168,8 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("nightly-consul", "kv", options="-k consul"),  # the real one; test-extended has a double
             Part("nightly-faults", _NIGHTLY_FAULTS),
             Part("nightly-sim", _NIGHTLY_SIM, labs=0, niceness=4),
-        ]
+        ],
+        [Part("nightly-explore", _NIGHTLY_PLANS, "explore", labs=2)],
     ],
     "test-bench": [[*_BENCH]],
     "test-wheel": [

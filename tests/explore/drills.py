@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from tests.explore import restart_drills, volume_drills, workload
+from tests.explore import restart_drills, sick_drills, volume_drills, workload
 from tests.explore.actions.action import ACTIONS, Dice
 from tests.explore.actions.services import draw_addresses, draw_replacement, mount, new_volume
 from tests.explore.model.state import SERVICES, STACK, Model, Service, require
@@ -155,10 +155,12 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
         return []
     if model.setup.esp:  # these seeds are few and slow, so their drills come early
         failures = dice.pick(restart_drills.DRILLS)
-        return [(0, rotate_twice), (0, restart_alone), (0, failures), (min(1, rounds - 1), revoke)]
+        sick = [(dice.randrange(rounds), e) for e in sick_drills.choose(dice, model) if model.setup.disks]
+        return [(0, rotate_twice), (0, restart_alone), (0, failures), (min(1, rounds - 1), revoke), *sick]
     early = (0, reverse), (dice.randrange(min(rounds, 3)), restart_alone)  # they need the opening's settings
     early += tuple((dice.randrange(min(rounds, 6)), each) for each in restart_drills.DRILLS)
     others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire, overlap, hand_over
     others += (repair_alone,) * (not model.setup.emulated)
     others += tuple(dice.sample(volume_drills.DRILLS, 2))
+    others += tuple(sick_drills.choose(dice, model))
     return [*early, *((dice.randrange(rounds), each) for each in others)]

@@ -19,7 +19,7 @@ from typing import Final
 from tests.explore import plan as plans
 from tests.explore.actions.containers import ending
 from tests.explore.actions.faults import recovery
-from tests.explore.driver import hosts, outside, releases
+from tests.explore.driver import connections, hosts, outside, releases
 from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Failure, Stuck
 from tests.explore.driver.focus import Focus
@@ -63,6 +63,7 @@ INVARIANTS: Final = (
     kernel.addresses_are_bound_to_their_nodes,
     kernel.hosts_keep_their_timeouts,
     reports.policy_check_is_true,
+    reports.conditions_have_causes,
     bystanders.bystanders_keep_running,
     bystanders.bystanders_keep_connecting,
     addresses.fixed_addresses_reach_the_current_task,
@@ -187,6 +188,7 @@ class Episode:
 
     def _check(self) -> None:
         swarm, evidence = self.swarm, self.evidence
+        connections.release(swarm)
         for line in recovery(swarm.model):
             self._perform(line)
         _say(plans.CHECK)

@@ -19,11 +19,12 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Final, Self
 
-from tests.explore import drills, restart_drills, volume_drills, workload
+from tests.explore import drills, restart_drills, sick_drills, volume_drills, workload
 from tests.explore.actions import (  # noqa: F401  they register
     absences,
     addresses,
     cluster,
+    connections,
     containers,
     docker,
     evictions,
@@ -40,6 +41,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     power,
     restarts,
     services,
+    sickness,
     stacks,
     trials,
     updates,
@@ -48,6 +50,7 @@ from tests.explore.actions import (  # noqa: F401  they register
 from tests.explore.actions.action import ACTIONS, Action, Dice
 from tests.explore.costs import cost_s
 from tests.explore.model.addresses import require_free
+from tests.explore.model.sickness import constrain
 from tests.explore.model.state import Changes, Inapplicable, Model, Setup, require
 from tests.explore.model.volumes import follow
 
@@ -57,6 +60,8 @@ _NOVELTY: Final = 3
 """The factor for the weight of an action that the plan has not used yet."""
 _HALVING_S: Final = 10
 """The time that an action must cost a plan for its weight to halve."""
+_DISPLACING: Final = (*volume_drills.DRILLS, *restart_drills.DRILLS, *sick_drills.DRILLS)
+"""The drills that may displace the workload."""
 
 
 @dataclass(frozen=True)
@@ -119,11 +124,12 @@ def after(model: Model, line: str) -> Model:
     before, model = model, model.copy()
     if line == CHECK:
         require(not model.has_waiting_slots and not model.is_locked)
-        model.past_outages += sum(not each.daemon for each in model.changes.faults)
+        model.past_outages += sum(not (each.daemon or each.disk) for each in model.changes.faults)
         model.faults, model.changes = [], Changes()
     else:
         action, words = split(line)
         require(model.serving_manager() or not action.needs_manager)
+        constrain(before, action.verb)
         action.expect(model, *words)
         cluster.constrain(before, action.verb, model)
         follow(before, action.verb, model)
@@ -195,7 +201,7 @@ class _Author:
         if any(self.add(drill(self.dice, self.model)) for _ in range(_ATTEMPTS)):
             for edit in workload.EDITS if self.model.faults else ():  # the returning node must catch up
                 self.add(edit(self.dice, self.model))
-            if drill in (*volume_drills.DRILLS, *restart_drills.DRILLS):  # they may displace the workload
+            if drill in _DISPLACING:
                 self.end_round()
             else:
                 self.add([CHECK])

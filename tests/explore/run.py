@@ -24,6 +24,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import cache
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -57,6 +58,18 @@ def setup_for(*, managers: int, esp: bool, wanted: kernel.Kernel = "auto") -> Se
     return Setup(managers, esp, chosen == "uml", heartbeat_s, qemu=chosen == "qemu")
 
 
+@cache
+def has_disks() -> bool:
+    """Report whether a lab on the host's kernel can inject all disk faults, and print the reason if not."""
+    swarmnet = str(Path(sys.executable).with_name("swarmnet"))
+    lab = "lab run --kernel=host --managers=1 --workers=0 --no-join --host=nas --disk=nas --"
+    argv = [swarmnet, *lab.split(), swarmnet, "lab", "disk", "nas", "protect"]  # it needs the newest kernel
+    done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if done.returncode:
+        print(f"no seed has disk faults: {done.stderr.strip()}", flush=True)
+    return not done.returncode
+
+
 def prepare_lab(setup: Setup, folder: Path) -> list[str]:
     """Return the command that starts the lab, which logs to `folder`."""
     variables = Clocks.build(folder / "clocks", setup.hosts).environment() if setup.soak else {}
@@ -67,6 +80,7 @@ def prepare_lab(setup: Setup, folder: Path) -> list[str]:
         f"--managers={setup.managers}",
     ]
     lab += ["--layout=home-router"] * setup.router
+    lab += [f"--disk={each}" for each in setup.hosts] * setup.disks
     if setup.previous:
         releases.install(folder)
         lab.append("--no-join")
@@ -143,6 +157,8 @@ def _plans(arguments: argparse.Namespace) -> Iterator[tuple[str, Plan]]:
         setup = replace(setup, engine=arguments.engine, live_restore=arguments.engine and seed % 3 == 0)
         setup = replace(setup, router=setup.esp and seed // 3 % 3 == 0, unable=seed % 7 == 0)
         setup = replace(setup, previous=seed % 11 == 0 and not (setup.engine or setup.unable or setup.router))
+        is_plain = not (setup.emulated or setup.qemu or setup.engine or setup.previous)
+        setup = replace(setup, disks=is_plain and has_disks())
         is_short = setup.esp and setup.slowness > 1 and arguments.esp == "some"  # it would take all the time
         yield str(seed), plans.draw(seed, setup, arguments.rounds // 4 + 1 if is_short else arguments.rounds)
 

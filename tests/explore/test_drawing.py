@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.explore import plan as plans
-from tests.explore import workload
+from tests.explore import sick_drills, workload
 from tests.explore.actions.action import ACTIONS
 from tests.explore.costs import cost_s
 from tests.explore.model.state import Model, Setup
@@ -63,8 +63,9 @@ def test_faults_meet_replicated_services_under_traffic():
 
 def test_seeds_use_every_action_whatever_the_weights(monkeypatch):
     setups = [Setup(), Setup(3, esp=True), Setup(3, worker_count=5, soak=True), Setup(engine=True)]
-    setups += Setup(esp=True, router=True), Setup(previous=True)
+    setups += Setup(esp=True, router=True), Setup(previous=True), Setup(disks=True)
     unused = set(ACTIONS)
+    monkeypatch.setattr(sick_drills, "choose", lambda _, model: sick_drills.DRILLS * model.setup.disks)
     for seed, setup in enumerate(setups * 50):
         for verb, action in ACTIONS.items():
             monkeypatch.setattr(type(action), "weight", action.weight and (50 if verb in unused else 1))

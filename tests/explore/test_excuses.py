@@ -44,7 +44,7 @@ OFF = "power-off w1; wait 40; boot w1"
 
 
 def round_of(lines, *lives, heartbeat_s=5, **fields):
-    model = Model(Setup(3, heartbeat_s=heartbeat_s))
+    model = Model(Setup(3, heartbeat_s=heartbeat_s, disks=True))
     for line in OPENING:
         model = plans.after(model, line)
     steps = [Step(0, 0, model)]

@@ -38,6 +38,23 @@ COUNTED = {
         "tasks left down without a leader",
         "restart counts judged",
     ],
+    "disks": [
+        "full disks named",
+        "stalled disks named",
+        "updates beside sick hosts",
+        "jobs finished on sick hosts",
+        "unkillable tasks replaced",
+        "unkillable tasks awaited",
+        "conditions judged",
+    ],
+    "connections": [
+        "connections to retired tasks ended",
+        "connections kept by unreachable tasks",
+        "connections kept by draining tasks",
+    ],
+    "stalled-managers": ["stalled disks named", "read-only disks named", "updates beside sick hosts"],
+    "sole-manager": ["stalled disks named", "full disks named"],
+    "loss": ["lossy links named", "conditions judged"],
 }
 """What each plan must have judged. pytest-xdist deals them in pairs, so a short one follows a long one."""
 

@@ -242,6 +242,7 @@ class Wait(_Fault):
 def recovery(model: Model) -> list[str]:
     """Return the lines that end all faults."""
     lines = ["heal"] if any(each.kind in _LINK_FAULTS for each in model.faults) else []
+    lines += ["disk heal"] * bool(model.sick_disk)
     lines += ["engine start"] * (model.engine is EngineState.DOWN)
     lines += [f"boot {each.host}" for each in model.faults if each.kind is Kind.OFF]
     return lines + [f"{_ENDINGS[e.kind]} {e.host} {e.daemon}" for e in model.faults if e.daemon]

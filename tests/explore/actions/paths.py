@@ -21,7 +21,7 @@ class _DeadPath(Action):
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         network = dice.pick(model.networks)
-        if not _spans_workers(model, network):
+        if not spans_workers(model, network):
             yield from draw_replacement(
                 dice, model, f"--mode=global --network=name={network} --allow-from=*"
             )[1]
@@ -29,14 +29,14 @@ class _DeadPath(Action):
 
     def expect(self, model: Model, host: str, network: str) -> None:
         require_calm(model)
-        require(_spans_workers(model, network) and not model.setup.soak)
+        require(spans_workers(model, network) and not model.setup.soak)
         model.faults.append(Fault(self.kind, host))
 
     def undo(self, *_words: str) -> str:
         return "heal"
 
 
-def _spans_workers(model: Model, network: str) -> bool:
+def spans_workers(model: Model, network: str) -> bool:
     members = (each for each in model.services.values() if network in each.networks)
     return any(each.replicas is None and model.eligible(each) == model.setup.workers for each in members)
 

@@ -63,9 +63,18 @@ class Journal:
         with self._lock:
             self._open[run].send(b"!")
 
+    def send_file(self, task: str, descriptor: int) -> None:
+        with self._lock:
+            for sock in (sock for run, sock in self._open.items() if run.task == task):
+                socket.send_fds(sock, [b"."], [descriptor])
+
     def mark_sick(self, task: str) -> None:
         """Make the task fail the check of `--check-often`."""
         (self._folder / f"sick-{task}").touch()
+
+    def mark_lingering(self, task: str) -> None:
+        """Make the task serve for most of its grace period."""
+        (self._folder / f"linger-{task}").touch()
 
     def cure(self, task: str) -> None:
         (self._folder / f"sick-{task}").unlink(missing_ok=True)

@@ -83,7 +83,7 @@ class Observer:
                 times["alive"], times["gone"] = self._exits.pop(runs[id_])
                 times["alive"] -= life.stop_s
             gaps = tuple(self._take_gaps(runs[id_], life.stop_s)) if id_ in runs else ()
-            lives[id_] = replace(life, gaps=gaps, **times)
+            lives[id_] = replace(life, gaps=gaps, hung=self._swarm.hung.get(id_, math.inf), **times)
         return lives
 
     def _take_gaps(self, last: Run, stop_s: float) -> Iterator[Gap]:

@@ -1,7 +1,8 @@
 """The program of every task and container, and of the outside host: `server.py PORT...`.
 
 It answers each TCP segment or UDP datagram with its ID, its port, the client's address and the request.
-The datagram `crash` ends it. Tasks get this text as an argument, since they cannot see the repository.
+The datagram `crash` ends it, and `hang` makes a task write to a file that the journal has sent.
+Tasks get this text as an argument, since they cannot see the repository.
 A task reports its phases to phases.py. After its stop signal it serves for a moment, and says so in replies.
 """
 
@@ -30,7 +31,8 @@ def linger(*_):
     global state  # noqa: PLW0603
     state = "stopping"
     signal.signal(signal.SIGTERM, stop)
-    signal.setitimer(signal.ITIMER_REAL, 0.8)
+    is_marked = os.path.exists("/mnt/linger-" + os.environ["SWARMNET_TASK_ID"])
+    signal.setitimer(signal.ITIMER_REAL, 7 if is_marked else 0.8)
     report("signalled", time.monotonic())
 
 
@@ -50,6 +52,8 @@ def serve(sock):
         request, peer = sock.recvfrom(9999)
         if request == b"crash":
             sys.exit(1)
+        if request == b"hang":
+            os.pwrite(socket.recv_fds(journal, 1, 1)[1][0], b".", 0)  # noqa: F821  from recorder.py
         sock.sendto(reply(sock, peer, request), peer)
     elif request := sock.recv(9999):
         sock.send(reply(sock, clients[sock], request))

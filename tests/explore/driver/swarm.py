@@ -6,8 +6,8 @@ import shutil
 import socket
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -18,7 +18,9 @@ from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Stuck
 from tests.explore.driver.journal import Journal
 from tests.explore.driver.prober import Probe, Prober, inside
+from tests.explore.driver.traffic import Connection
 from tests.explore.model.names import Lookup
+from tests.explore.model.slots import Run
 from tests.explore.model.state import (
     ENGINE_HOST,
     OUTSIDE,
@@ -54,6 +56,22 @@ class _Listing:
     tasks: list[types.Task]
 
 
+@dataclass
+class SickDisk:
+    """The course of a disk's fault."""
+
+    since: float
+    descriptor: int
+    """A file on the disk. Without a volume, a task of the image `host` has no other on which to block."""
+    named_at: float = inf
+    residents: list[Run] = field(default_factory=list)
+    """The host's processes that no command had touched when `status` named the fault."""
+    ballast: list[str] = field(default_factory=list)
+    """The configs that fill a manager's Raft log."""
+    upkeep: ExitStack = field(default_factory=ExitStack)
+    """Keeps a full disk full until it is closed."""
+
+
 class Swarm:
     def __init__(self, lab: Lab, model: Model) -> None:
         self.lab = lab
@@ -71,6 +89,12 @@ class Swarm:
         """Set only in a lab with an engine."""
         self.retired_tokens: set[str] = set()
         """The join tokens from before each root rotation."""
+        self.sick_disk: SickDisk
+        """Set by `disk break`."""
+        self.held: list[Connection] = []
+        """The connections of `connections hold`."""
+        self.hung: dict[str, float] = {}
+        """When each task was made to hang."""
         self._in_docker: list[Endpoint | str] = []
         self._crashed: dict[str, float] = {}
         """When each task or container was last made to crash."""
@@ -122,13 +146,23 @@ class Swarm:
         assert done.returncode == 0, done.stderr
         return done.stdout
 
+    def state_folder(self, host: str) -> Path:
+        return Path(f"/proc/{self.lab.host(host).pid}/root/var/lib/swarmnet")
+
     def erase_state(self, host: str, daemon: str) -> None:
-        shutil.rmtree(self.lab.host_folder(self.lab.host(host)) / "state" / daemon)
+        shutil.rmtree(self.state_folder(host) / daemon)
 
     def crash(self, task: Endpoint) -> None:
         with suppress(OSError), inside(task.namespace), socket.socket(type=socket.SOCK_DGRAM) as sock:
             sock.sendto(b"crash", ("127.0.0.1", TARGET_PORTS[0]))  # fails if the task has ended already
             self._crashed[task.id] = time.monotonic()
+
+    def hang(self, task: Endpoint) -> None:
+        self.journal.send_file(task.id, self.sick_disk.descriptor)
+        self.hung[task.id] = time.monotonic()
+        with inside(task.namespace), socket.socket(type=socket.SOCK_DGRAM) as sock:
+            sock.sendto(b"hang", ("127.0.0.1", TARGET_PORTS[0]))
+        self.journal.mark_sick(task.id)  # the kernel would still accept the check's connections
 
     def repeat_lookups(self, lookups: list[Lookup], count: int) -> int:
         """Make each lookup `count` times, and return the number of answers."""

@@ -9,9 +9,12 @@ from typing import Final
 
 from tests.explore.driver.failure import Stuck
 from tests.explore.driver.swarm import Swarm
+from tests.explore.driver.watcher import conditions
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.access import admits, may_enter, may_leave
+from tests.explore.model.excuses import NEWS_S
 from tests.explore.model.routes import ToPort, all_routes
+from tests.explore.model.sickness import LOSS_CLEARED_S, had_sick_disk, has_cause
 from tests.explore.model.state import (
     ATTACHED,
     OUTSIDE_ADDRESS,
@@ -19,6 +22,7 @@ from tests.explore.model.state import (
     ROTATING_NAME,
     ROTATING_POOL,
     TARGET_PORTS,
+    Kind,
     Model,
     Placement,
     host_address,
@@ -27,16 +31,29 @@ from tests.explore.model.state import (
 _RECOVERY_S: Final = 75
 _QUESTIONS: Final = 12
 _DENIED: Final = 2
+_DISK_EVENTS: Final = re.compile("the manager's disk takes no writes|no disk space for new Raft entries")
 
 
 def await_green(swarm: Swarm) -> None:
     """Wait until `status` finds no problem, and all nodes have applied the changes."""
-    limit = f"{swarm.limit_s(_RECOVERY_S):.0f}s"
+    was_lossy = any(each.kind is Kind.IMPAIRED and 0 < each.loss < 1 for each in swarm.model.changes.faults)
+    limit = f"{swarm.limit_s(LOSS_CLEARED_S + NEWS_S if was_lossy else _RECOVERY_S):.0f}s"
     # Within a round, `status` rightly reports a manager that the plan has stopped.
     status = [] if swarm.model.stopped_managers() else [f"status --wait --wait-duration={limit}"]
     for command in (*status, f"node wait --timeout={limit}"):
         if (result := swarm.attempt(*command.split())).status:
             raise Stuck("status_turns_green", f"swarmnet {command}: {result.out}{result.err}")
+
+
+def conditions_have_causes(evidence: Evidence) -> Iterator[str]:
+    """A sick host's condition appears only after its fault, and is gone when `status` is green."""
+    reports, disks = evidence.watcher.reports, evidence.round.model.setup.disks
+    while reports:
+        report, seen_at = reports.pop(0)
+        evidence.counts["conditions judged"] += 1
+        if not has_cause(evidence.round, report, seen_at):
+            yield f"without a fault, {report}"
+    yield from (f"after the faults, {each}" for each in conditions(evidence.swarm.api, disks=disks))
 
 
 def policy_check_is_true(evidence: Evidence) -> Iterator[str]:
@@ -86,10 +103,12 @@ def _questions(model: Model, placement: Placement) -> Iterator[tuple[str, str, b
 
 
 def logs_have_no_errors(evidence: Evidence) -> Iterator[str]:
+    """No daemon logs an error, other than a manager's report of a fault that its disk has."""
     for log in sorted(evidence.swarm.lab.logs.glob("[mw][0-9]*.log")):
         with log.open("rb") as file:
             file.seek(evidence.log_offsets[log.name])
             text = file.read().decode(errors="replace")
             evidence.log_offsets[log.name] = file.tell()
         for line in re.findall(r".*(?:level=error|level=critical|Traceback).*", text):
-            yield f"{log.name}: {line[:600]}"
+            if not (_DISK_EVENTS.search(line) and had_sick_disk(evidence.round, log.name[:2])):
+                yield f"{log.name}: {line[:600]}"

@@ -57,6 +57,8 @@ class Life:
     retired: float = -inf
     """When the managers first listed it as ended. After a power cut, that is long after `gone`."""
     gaps: tuple[Gap, ...] = ()
+    hung: float = inf
+    """When it was made to block on a stalled disk."""
 
     def has_stopped_by(self, time: float) -> bool:
         """Report whether any run may have ended by then."""
@@ -73,6 +75,7 @@ class Change(Enum):
     STOP = auto()
     END = auto()
     CRASH = auto()
+    HANG = auto()
     RESTART = auto()
     CONTAINER_START = auto()
     CONTAINER_END = auto()
@@ -164,6 +167,8 @@ def of_task(steps: Sequence[Step], life: Life, launch_s: float) -> Iterator[Caus
         yield cause(Change.STOP, min([gap.alive, *caused[-1:]]), gap.gone)
         yield Cause(Change.RESTART, *gap, life.host, life.id, ending=launched)
         yield cause(start, launched, gap.restarted)
+    if life.hung < inf:
+        yield cause(Change.HANG, life.hung, life.hung)
     if life.gone < inf:
         # A worker withdraws an unhealthy task without being told to.
         failures = [each for each in crashes(steps, life.owner) if each <= life.gone]

@@ -226,6 +226,9 @@ TABLE: Final = (
         avoided_s=BEFOREHAND),
     Row("server crashed", (Change.CRASH,), _DEAD | Harm.RESET, to_subject, APPLIED, _BALANCING,
         avoided_s=NEWS_S),
+    Row("client hangs", (Change.HANG,), _OFF_NETWORK, from_subject, APPLIED, _BALANCING),
+    Row("server hangs", (Change.HANG,), _DEAD | Harm.RESET, to_subject, APPLIED, "services.md#health-checks",
+        avoided_s=3 + 5),  # the limit of `--check-often`, and the time allowed after it
     Row("client restarts", (Change.RESTART,), _OFF_NETWORK, from_subject, NEWS_S, _RESTARTS),
     Row("server restarts", (Change.RESTART,), _DEAD | Harm.RESET, to_subject, NEWS_S, _RESTARTS,
         avoided_s=NEWS_S),
@@ -255,6 +258,8 @@ TABLE: Final = (
     Row("worker away", _AWAY, Harm.LAG, on_host, APPLIED, "cluster.md#restart-a-worker", of_worker),
     Row("worker away", _AWAY, Harm.SILENCE, balanced_on_host, 0, _DETECTION, of_worker),
     Row("manager away", (*_AWAY, Kind.OFF, Kind.CUT, Kind.IMPAIRED), Harm.LAG, to_new_task, APPLIED,
+        "policy-reference.md#guarantees-and-limits", hinders_manager),
+    Row("manager's disk", (Kind.DISK,), Harm.LAG, to_new_task, APPLIED,  # a worker's disk excuses nothing
         "policy-reference.md#guarantees-and-limits", hinders_manager),
     Row("gossip key restored", (Change.COMMAND,), Harm.DEMOTED | Harm.LAG, to_other_host, APPLIED,
         "recovery.md#restore", verb("swarm restore")),

@@ -16,6 +16,7 @@ from tests.explore.model.excuses import Excuse, Harm, Pace, Path, hinders_manage
 from tests.explore.model.state import (
     ATTACHED,
     DOCKER_CONTAINERS,
+    Disk,
     Endpoint,
     Fault,
     Kind,
@@ -181,6 +182,8 @@ class Round:
     def may_silence_manager(self, host: str) -> bool:
         """Report whether a leader may have gone without a message from this manager."""
         others = set(self.model.setup.manager_hosts) - {host}
+        if any((each.host, each.disk) == (host, Disk.STALLED) for each in self.faults) and others:
+            return True
         # A manager that is cut from all others cannot store that they are down.
         return any((each.host, each.daemon) == (host, "manager") for each in self.faults) or any(
             each.host == host or not (each.fault and self._isolates_manager(each.fault))
@@ -268,7 +271,7 @@ def mtu_range(steps: Sequence[Step], network: Network, host: str) -> range:
     """Return the MTUs that the network may have on the host after all steps (docs/underlay.md, "MTU")."""
     headers = 92 if network.lanes else 84 if network.encrypted else 50
     lowest = highest = network.mtu or UNDERLAY_MTU - headers
-    has_lost_esp = any(not each.daemon for step in steps for each in step.model.faults)
+    has_lost_esp = any(not (each.daemon or each.disk) for step in steps for each in step.model.faults)
     if network.encrypted and not network.lanes and (has_lost_esp or steps[-1].model.setup.router):
         headers += 8  # workers may have fallen back to ESP in UDP
         lowest = min(lowest, UNDERLAY_MTU - headers)

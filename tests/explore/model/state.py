@@ -74,6 +74,8 @@ class Setup:
     """True if UNABLE_HOST has no cgroups, and so cannot limit tasks."""
     previous: bool = False
     """True if all daemons begin on the previous release."""
+    disks: bool = False
+    """True if each host keeps its state on a disk of the lab, which can fail."""
 
     @property
     def behind_router(self) -> str:
@@ -264,6 +266,15 @@ class Kind(StrEnum):
     BLOCKED = "data path blocked"
     ESP_BLOCKED = "ESP blocked"
     FLUSHED = "flushed"
+    DISK = "sick disk"
+
+
+class Disk(StrEnum):
+    """A disk's fault, in the word of `status`."""
+
+    FULL = "full"
+    READ_ONLY = "read-only"
+    STALLED = "stalled"
 
 
 @dataclass(frozen=True)
@@ -279,6 +290,7 @@ class Fault:
     """True if the leader is sure to know that the worker only restarts."""
     loss: float = 1.0
     delay_s: float = 0.0
+    disk: Disk | None = None
 
     def separates(self, one: str, other: str) -> bool:
         return (self.host == one and other in self.others) or (self.host == other and one in self.others)
@@ -326,6 +338,8 @@ class Changes:
     restores: int = 0
     fixed: dict[str, int] = field(default_factory=dict)
     """The addresses that were fixed at any time, each with the serial of its service."""
+    held: str = ""
+    """The host to whose tasks `connections hold` has connected."""
 
     @property
     def emptied(self) -> set[str]:
@@ -391,6 +405,10 @@ class Model:
     def has_waiting_slots(self) -> bool:
         awaits_demotion = self.promoted and any(each.is_pinned for each in self.services.values())
         return bool(self.undecided or self.exhausted or awaits_demotion)
+
+    @property
+    def sick_disk(self) -> Fault | None:
+        return next((each for each in self.faults if each.disk), None)
 
     @property
     def outdated(self) -> set[tuple[str, str]]:
@@ -488,6 +506,7 @@ class Model:
         """Return a manager that is sure to accept commands, or None."""
         managers = self.setup.manager_hosts
         faulty = {each.host for each in self.faults if each.daemon == "manager" or each.kind is Kind.OFF}
+        faulty |= {each.host for each in self.faults if each.disk is Disk.STALLED}
         for each in self.faults if len(managers) > 1 else ():
             if each.kind in (Kind.IMPAIRED, Kind.NARROWED) or each.others & set(managers):
                 faulty.add(each.host)
