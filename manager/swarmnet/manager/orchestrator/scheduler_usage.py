@@ -15,6 +15,8 @@ from swarmnet.core.text.timestamps import seconds
 _FAILED_STATES: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 _FAILURE_WINDOW_S: Final = 300.0
 """How long a task failure counts against its node, as in swarmkit. The cause may have been fixed since."""
+_REPORT_S: Final = 3.0
+"""The time after a task's end in which a change of its node is only the report of the same fault."""
 
 T = TypeVar("T")
 
@@ -66,15 +68,27 @@ class Usage:
             failures = Counter(
                 t.node_id
                 for t in tasks
-                if t.spec_version == version and t.state in _FAILED_STATES and self._is_recent(t)
+                if t.spec_version == version
+                and t.state in _FAILED_STATES
+                and not t.host_fault
+                and self._is_recent(t)
             )
             self._failures[service_id, version] = failures
         return failures
 
-    def recently_faulty(self, service_id: str) -> set[str]:
-        """Return the nodes that could not start or kill a task of the service, as on a dead mount."""
-        tasks = (t for t in self._placement.tasks_of(service_id).values() if t.host_fault or t.unkillable)
-        return {t.node_id for t in tasks if is_on_node(t) or self._is_recent(t)}
+    def recently_faulty(self, service_id: str, nodes: Sequence[types.Node]) -> set[str]:
+        """Return the nodes that could not start or kill a task of the service, as on a dead mount.
+
+        A node that has changed since is tried again, because the change may be the end of its condition.
+        """
+        tasks = [t for t in self._placement.tasks_of(service_id).values() if t.host_fault or t.unkillable]
+        changed_at = {each.meta.id: seconds(each.meta.updated_at) for each in nodes} if tasks else {}
+        return {
+            t.node_id
+            for t in tasks
+            if is_on_node(t)
+            or (self._is_recent(t) and changed_at.get(t.node_id, 0) <= seconds(t.state_at) + _REPORT_S)
+        }
 
     def recently_fenced(self, service_id: str) -> set[str]:
         """Return the nodes that the service just left for lack of a key. Rotations no longer list them."""

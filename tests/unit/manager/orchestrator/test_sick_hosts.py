@@ -154,3 +154,16 @@ def test_refused_new_tasks_do_not_hold_up_another_services_removal():
         world.plans[2](transaction := Transaction(world.state), world.now)
         planned |= {each.spec.name for each in transaction.put_objects(types.Task)}
     assert planned == {"large", "hog"}
+
+
+def test_recovered_node_gets_its_share_again():
+    world = World(local.service("app", 0), workers=2)
+    world.hosts["w1"].is_sick = True
+    world.set_spec("app", replicas=8)
+    world.settle()
+    for fault in "its disk is full", "":
+        world.now += 10
+        world.set_fault("w1", fault)
+    world.set_spec("app", replicas=10)
+    world.settle()
+    assert world.running_on("app").count("w1") == 2
