@@ -131,7 +131,7 @@ def test_progress_lines_escape_control_characters() -> None:
 
 def test_only_known_modules_print_directly() -> None:
     """`echo` and `Listing` escape text. Modules that bypass them must do so themselves."""
-    aware = {"printing", "formatting", "completion", "findings", "logs"}
+    aware = {"printing", "formatting", "completion", "findings", "logs", "disk_trial"}
     folder = Path(printing.__file__).parents[1]
     modules = set()
     for file in folder.rglob("*.py"):
