@@ -35,9 +35,12 @@ class Conditions:
             for _, kind in groupby(ordered, lambda e: e.kind)
             for e in islice(kind, MAX_CONDITIONS_OF_A_KIND)
         ]
-        for advice in (describe(each, "this host") for each in self.current if each not in before):
+        began = [describe(each, "this host") for each in self.current if each not in before]
+        ended = [describe(each, "this host").message for each in before if each not in self.current]
+        # A condition whose remedy alone has changed neither ends nor begins.
+        for advice in (each for each in began if each.message not in ended):
             log.warning("condition began", condition=advice.message, fix=advice.fix)
-        for advice in (describe(each, "this host") for each in before if each not in self.current):
-            log.info("condition ended", condition=advice.message)
+        for message in (each for each in ended if all(each != advice.message for advice in began)):
+            log.info("condition ended", condition=message)
         if self.current != before:
             self._on_change()

@@ -32,7 +32,8 @@ _Response_co = TypeVar("_Response_co", covariant=True)
 NOT_A_MANAGER: Final = (
     "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. "
     "Please run this command on a manager node or promote the current node to a manager. "
-    "If this host is in no swarm yet, run `swarmnet swarm join` first."
+    "If this host is in no swarm yet, run `swarmnet swarm join` first. "
+    "If it should be a manager, check that swarmnet-manager is running."
 )
 NOT_IN_A_SWARM: Final = (
     "This node is not a swarm manager. Use `swarmnet swarm init` or `swarmnet swarm join` to connect "

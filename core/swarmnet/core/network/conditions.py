@@ -163,7 +163,7 @@ def _of_host(condition: types.NodeCondition, host: str) -> Advice:
             return Advice("hosts", f"{host} cannot run tasks: {what}", "problem", fix)
         case types.CONDITION_KIND_UNKILLABLE_TASK:
             message = f"task {what} on {host} cannot be killed; it probably waits for a disk or a mount"
-            return Advice("hosts", message, "problem", f"Repair that storage, or drain and reboot {host}.")
+            return Advice("hosts", message, "problem", f"Repair that storage, or reboot {host}.")
         case types.CONDITION_KIND_QUOTA:
             fix = "Make the task reuse its connections, or raise the limit: see Quotas in docs/underlay.md."
             return Advice("quotas", f"the {what} quota drops a task's packets on {host}", "warning", fix)

@@ -42,9 +42,12 @@ def prepare(directory: Path, kind: str, mode: int, daemon: str, *, may_be_full: 
         is_disk_fault = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
         if may_be_full and is_disk_fault and (directory / RELEASE_FILE).exists():
             return
+        hint = f"Run {daemon} as root, or choose another: --{kind}-dir DIR."
+        if is_disk_fault:
+            hint = "Free space on that disk, or repair it and mount it writable."
         raise FailedPrecondition(
             f"the {kind} directory {directory} is not writable: {error.strerror}",
-            hint=f"Run {daemon} as root, or choose another: --{kind}-dir DIR.",
+            hint=hint,
         ) from error
 
 

@@ -383,3 +383,10 @@ def test_refused_role_change_does_not_stop_the_others(host: Host) -> None:
     result = host.swarmnet("node", "demote", "m2", "m1")
     assert (result.status, result.out) == (1, "Manager m2 demoted in the swarm.\n")
     assert result.err == "Error: attempting to demote the last manager of the swarm\nPromote another.\n"
+
+
+def test_refused_retry_says_that_the_first_attempt_may_have_taken_effect(host: Host) -> None:
+    fake = host.manager()
+    fake.answers["CreateNetwork"] = [OutcomeUnknown("late"), NoLeader()]
+    result = host.swarmnet("network", "create", "my-net")
+    assert "An earlier attempt may still take effect" in result.err

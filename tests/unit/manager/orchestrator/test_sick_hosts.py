@@ -8,6 +8,7 @@ from tests.unit.manager.orchestrator.test_evictions import drain, on_w1, watch
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.store.state import Transaction
+from swarmnet.manager.control.data_warnings import drain_warnings
 
 NEVER = {"condition": types.RESTART_CONDITION_NONE}
 
@@ -167,3 +168,12 @@ def test_recovered_node_gets_its_share_again():
     world.set_spec("app", replicas=10)
     world.settle()
     assert world.running_on("app").count("w1") == 2
+
+
+def test_drain_names_the_volume_of_a_slot_that_waits_for_the_node():
+    world = on_w1(1, mounts=VOLUME)
+    world.set_fault("w1", "its disk is full")
+    world.hosts["w1"].end(world.tasks("app")[0].meta.id, types.TASK_STATE_FAILED)
+    world.settle()
+    warnings = [drain_warnings(Transaction(world.state), world.node(name)) for name in world.hosts]
+    assert warnings == [["the volumes of these tasks stay behind on w1: app.1 (volume data)"], []]
