@@ -46,7 +46,11 @@ async def channel(tmp_path: Path) -> AsyncIterator[grpc.aio.Channel]:
         yield channel
 
 
-@settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=300,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 @given(messages=st.lists(MESSAGE, max_size=3))
 async def test_each_call_is_answered_once_or_the_stream_fails(
     messages: list[bytes], channel: grpc.aio.Channel
