@@ -154,7 +154,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         ],
         # These two run alone: a lab that is short of CPU time drops packets.
         [Part("hitless", "hitless", "kernel")],
-        [Part("explore", f"explore {without(_NIGHTLY_PLANS)}", "explore", labs=4)],
+        [Part("explore", f"explore {without(_NIGHTLY_PLANS)}", "explore", labs=2)],
     ],
     "test-nightly": [
         [
