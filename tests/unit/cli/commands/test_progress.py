@@ -300,6 +300,7 @@ def test_global_update_ignores_paused_nodes() -> None:
         True,
         "overall progress: 1 out of 1 tasks",
     )
+    assert convergence.lines(bars=False)[1].startswith("node w1 was skipped")
 
 
 def test_a_global_service_counts_nodes() -> None:
