@@ -136,6 +136,7 @@ class Site:
     hosts: list[Host] = field(default_factory=list)
     manager: str = ""
     """A module to run instead of swarmnet-manager."""
+    neighbours: list[Site] = field(default_factory=list)
 
     @property
     def namespace(self) -> str:
@@ -151,12 +152,24 @@ class Site:
         """Start a new host that is not in a swarm."""
         number = len(self.hosts) + 1
         address = f"10.9.9.{number}"
-        self.ip(f"addr add {address}/24 dev br0")
-        made = Host(self, kind, self.folder / f"h{number}", address)
+        # Two workers in one namespace would keep undoing each other's links and firewall rules.
+        has_worker = any(each.kind == "worker" for each in self.hosts)
+        site = self._neighbour(f"to-h{number}") if kind == "worker" and has_worker else self
+        site.ip(f"addr add {address}/24 dev br0")
+        made = Host(site, kind, self.folder / f"h{number}", address)
         made.run_dir.mkdir(parents=True)
         self.hosts.append(made)
         made.start()
         return made
+
+    def _neighbour(self, link: str) -> Site:
+        """Return another namespace, whose br0 is a veth link to this site's bridge."""
+        other = Site(self.folder, _new_namespace())
+        self.neighbours.append(other)
+        self.ip(f"link add {link} up master br0 type veth peer name br0 netns {other.holder.pid}")
+        other.ip("link set lo up")
+        other.ip("link set br0 up")
+        return other
 
     def joined(self, kind: Kind, manager: Host) -> Host:
         """Start a new host, join it to the manager's swarm, and wait until all nodes are ready."""
@@ -176,10 +189,7 @@ class Site:
 @contextmanager
 def new_site(folder: Path) -> Iterator[Site]:
     """Yield an empty network namespace for hosts. Kill their daemons and tasks on exit."""
-    holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
-    own = os.readlink("/proc/self/ns/net")
-    eventually(lambda: os.readlink(f"/proc/{holder.pid}/ns/net") != own)
-    made = Site(folder, holder)
+    made = Site(folder, _new_namespace())
     try:
         for line in ("link set lo up", "link add br0 type bridge", "link set br0 up", _FIRST_ADDRESS):
             made.ip(line)
@@ -188,8 +198,16 @@ def new_site(folder: Path) -> Iterator[Site]:
         for host in made.hosts:
             host.kill()
             host.end_tasks()
-        holder.kill()
-        holder.wait()
+        for site in (made, *made.neighbours):
+            site.holder.kill()
+            site.holder.wait()
+
+
+def _new_namespace() -> subprocess.Popen[bytes]:
+    holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
+    own = os.readlink("/proc/self/ns/net")
+    eventually(lambda: os.readlink(f"/proc/{holder.pid}/ns/net") != own)
+    return holder
 
 
 def has_ended(task: TaskDirectory) -> bool:
