@@ -269,7 +269,7 @@ def _source_of(facts: Facts) -> str:
 
 
 def _category_of(facts: Facts) -> str:
-    if facts.type == types.EVENT_TYPE_NODE and facts.action in (*NOTICES, LOCAL_RESTART):
+    if facts.type == types.EVENT_TYPE_NODE and (facts.action in NOTICES or facts.action == LOCAL_RESTART):
         return "notices"
     if facts.type == types.EVENT_TYPE_SWARM:
         return {EXEC: "executions", PORT_FORWARD: "connections"}.get(facts.action, "accesses")
