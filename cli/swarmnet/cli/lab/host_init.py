@@ -129,11 +129,11 @@ class _Init:
     def _power_off(self, lab: Instance) -> None:
         host, cards = lab.host(self._name), layouts.network_cards(lab.layout)
         _run("find the network cards", ["ip", "-batch", "-"], [f"link show dev {each}" for each in cards])
-        lab.off_marker(self._name).touch()
         # The kernel would acknowledge requests for frozen servers. No process reacts to this queue, as it
         # would to a link that goes down, and the cards lose it when they move.
         queues = [f"qdisc replace dev {each} root pfifo limit 0" for each in cards]
         _run("drop the host's packets", ["tc", "-batch", "-"], queues)
+        lab.off_marker(self._name).touch()
         processes.freeze_all(lab, host)
         _run("silence the host", ["ip", "-batch", "-"], [f"link set dev {each} down" for each in cards])
         with self._disk.power_cycle(), open("/proc/self/ns/net", "rb") as old:
