@@ -3576,6 +3576,8 @@ class Task(_message.Message):
     LOCAL_RESTARTS_FIELD_NUMBER: _builtins.int
     HOST_FAULT_FIELD_NUMBER: _builtins.int
     UNKILLABLE_FIELD_NUMBER: _builtins.int
+    EVICTION_WAIT_FIELD_NUMBER: _builtins.int
+    EVICTION_WAIT_IS_QUORUM_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -3622,6 +3624,10 @@ class Task(_message.Message):
     """it is REJECTED through its host's fault, which is no failure of its own. Since 0.7.0"""
     unkillable: _builtins.bool
     """it is `unreachable`, or ORPHANED, because it outlives SIGKILL. Since 0.7.0"""
+    eviction_wait: _builtins.str
+    """while a stateful task is evicted and should run: why it may not stop yet. Since 0.7.0"""
+    eviction_wait_is_quorum: _builtins.bool
+    """with `eviction_wait`: other slots of its service are down. Since 0.7.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -3695,10 +3701,12 @@ class Task(_message.Message):
         local_restarts: Global___LocalRestarts | None = ...,
         host_fault: _builtins.bool = ...,
         unkillable: _builtins.bool = ...,
+        eviction_wait: _builtins.str = ...,
+        eviction_wait_is_quorum: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_fault", b"host_fault", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unkillable", b"unkillable", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "eviction_wait", b"eviction_wait", "eviction_wait_is_quorum", b"eviction_wait_is_quorum", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_fault", b"host_fault", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unkillable", b"unkillable", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
