@@ -1,10 +1,12 @@
 """Benchmark of how the cost of one change to the leader's control loops grows with the swarm.
 
-    python -m bench.loops [--times 10] [--rounds 15]
+    python -m bench.loops [--times 10] [--replicas 3000] [--rounds 15] [--only swarm|service]
 
 Two in-memory swarms of 100 workers are measured alternately. One has 100 networks, 500 services and 3,000
 tasks, and the other `--times` as many. Each figure is the CPU time from the change until every loop is idle.
 Raft, disks and workers are omitted, because their cost does not depend on the number of objects.
+
+Two more swarms have a single service, of 100 and of `--replicas` tasks, which is drained and updated.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from bench.loops_service import OneService
 from bench.report import Report, Target, new_parser, parse, reporting
 from tests.unit import local_raft as local
 
@@ -32,6 +35,7 @@ from swarmnet.manager.orchestrator.scheduler import Scheduler
 WORKERS: Final = 100
 NETWORKS, SERVICES_EACH, TASKS_EACH = 100, 5, 6
 MAX_RATIO: Final = Target(2.0, of="ratio")
+MAX_DRAIN_RATIO: Final = Target(3.5, of="ratio")
 
 
 class Swarm:
@@ -40,7 +44,7 @@ class Swarm:
     def __init__(self, networks: int) -> None:
         self.state = new_state()
         keys = KeyManager(Acknowledgements(self.state))
-        self._plans = [each.plan for each in (Orchestrator(), Allocator(), Scheduler(), Reaper(), keys)]
+        self.plans = [each.plan for each in (Orchestrator(), Allocator(), Scheduler(), Reaper(), keys)]
         local.fill(self.state, *(local.node(f"w{n}", n) for n in range(1, WORKERS + 1)))
         for number in range(networks):
             self.network(f"n{number}")
@@ -72,7 +76,7 @@ class Swarm:
         """Run the control loops until none changes the state."""
         while True:
             before = self.state.index
-            due = [local.commit(self.state, lambda t, plan=plan: plan(t, local.NOW)) for plan in self._plans]  # type: ignore[misc]
+            due = [local.commit(self.state, lambda t, plan=plan: plan(t, local.NOW)) for plan in self.plans]  # type: ignore[misc]
             if self.state.index == before and AGAIN not in due:
                 return
 
@@ -115,14 +119,34 @@ def compare(report: Report, small: Swarm, large: Swarm, rounds: int) -> None:
         report.figure(case, "ms", ours, MAX_RATIO, peer=peer, peer_name="a tenth of it", in_turns=True)
 
 
+def compare_services(report: Report, replicas: int, rounds: int) -> None:
+    def create(count: int) -> OneService:
+        swarm = Swarm(0)
+        return OneService(swarm.state, swarm.plans, count)
+
+    small, large = create(WORKERS), create(replicas)
+    for what, measure, target in (
+        ("a drain", OneService.drain_ms, MAX_DRAIN_RATIO),
+        ("an update", OneService.update_ms, MAX_RATIO),
+    ):
+        ours, peer = zip(*((measure(large), measure(small)) for _ in range(rounds)), strict=True)
+        case = f"one task of {what}, among {replicas} replicas"
+        report.figure(case, "ms", ours, target, peer=peer, peer_name=f"among {WORKERS}", in_turns=True)
+
+
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--times", type=int, default=10)
     parser.add_argument("--rounds", type=int, default=15)
-    options = parse(parser, times=2, rounds=2)
+    parser.add_argument("--replicas", type=int, default=3000)
+    parser.add_argument("--only", choices=("swarm", "service"))
+    options = parse(parser, times=2, replicas=200, rounds=2)
     networks = 2 if options.smoke else NETWORKS
     with reporting("loops", smoke=options.smoke) as report:
-        compare(report, Swarm(networks), Swarm(networks * options.times), options.rounds)
+        if options.only != "service":
+            compare(report, Swarm(networks), Swarm(networks * options.times), options.rounds)
+        if options.only != "swarm":
+            compare_services(report, options.replicas, options.rounds)
 
 
 if __name__ == "__main__":

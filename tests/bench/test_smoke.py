@@ -29,7 +29,7 @@ FIGURES: Final = {
     "kvstore": 12,
     "lanes": 4,
     "logs": 6,
-    "loops": 4,
+    "loops": 6,
     "overlays": 8,
     "policy": 10,
     "port_forward": 4,
