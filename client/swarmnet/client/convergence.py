@@ -12,7 +12,7 @@ from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, NotFound
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.orchestrator.task_display import state_name, task_name
-from swarmnet.core.orchestrator.tasks import is_running
+from swarmnet.core.orchestrator.tasks import is_ended, is_running
 
 SCHEDULING_S: Final = 1.0
 """The time in which the managers create a new global service's tasks, if any node is eligible."""
@@ -36,6 +36,8 @@ class Convergence:
 
     With `update`, the rolling update must also have finished, or the rollback if `back` is set. `done` raises
     FailedPrecondition if the update pauses or rolls back, or if a task will not be restarted.
+
+    A task's change has only its own place classified again, so an event costs the same in any service.
     """
 
     kinds = (control_pb2.OBJECT_KIND_SERVICE, control_pb2.OBJECT_KIND_TASK)
@@ -50,6 +52,16 @@ class Convergence:
         self._uncounted: set[Place] = set()
         """The places that were unreachable when `_desired` was read, which omits them."""
         self._tasks: dict[str, types.Task] = {}
+        self._in_place: dict[Place, dict[str, types.Task]] = {}
+        self._changed: set[Place] = set()
+        """The places whose entries in the next four collections are out of date."""
+        self._current: dict[Place, types.Task] = {}
+        """The newest task that should run in each slot, or on each reachable node if global."""
+        self._converged: set[Place] = set()
+        self._given_up: set[Place] = set()
+        """The places whose task has ended, and may not be restarted."""
+        self._lost: set[Place] = set()
+        """The places that have become unreachable since `_desired` was read."""
         self._reason = ""
         """The managers' reason for rolling the service back."""
         self._consistent = True
@@ -85,8 +97,11 @@ class Convergence:
 
     def take(self, view: control_pb2.ServiceView, tasks: Iterable[types.Task]) -> None:
         self._service, self._desired = view.service, view.desired + view.completed
-        self._tasks = {task.meta.id: task for task in tasks}
-        self._uncounted = self._unreachable()
+        self._changed.update(self._in_place)
+        self._tasks, self._in_place = {}, {}
+        for task in tasks:
+            self._put(task)
+        self._uncounted = {place_of(task) for task in self._tasks.values() if task.unreachable}
         self._consistent = True
 
     def apply_event(self, event: control_pb2.WatchEvent) -> None:
@@ -96,19 +111,34 @@ class Convergence:
             if removed:
                 raise NotFound(f"service {self._service.spec.name} was removed")
             if event.service.meta.version >= self._service.meta.version:  # an event can be older than a read
-                self._service = event.service
+                old, self._service = self._service, event.service
+                if (old.spec_version, old.spec) != (event.service.spec_version, event.service.spec):
+                    self._changed.update(self._in_place)
         elif event.HasField("task") and event.task.service_id == self.service_id:
             if removed:
-                self._tasks.pop(event.task.meta.id, None)
+                self._remove(event.task.meta.id)
             elif event.task.meta.version >= self._tasks.get(event.task.meta.id, event.task).meta.version:
-                self._tasks[event.task.meta.id] = event.task
+                self._put(event.task)
+
+    def _put(self, task: types.Task) -> None:
+        id_, place = task.meta.id, place_of(task)
+        if place_of(self._tasks.get(id_, task)) != place:
+            self._remove(id_)
+        self._tasks[id_] = self._in_place.setdefault(place, {})[id_] = task
+        self._changed.add(place)
+
+    def _remove(self, task_id: str) -> None:
+        if (task := self._tasks.pop(task_id, None)) is not None:
+            del self._in_place[place_of(task)][task_id]
+            self._changed.add(place_of(task))
 
     def may_get_tasks(self) -> bool:
         """Report whether the service is done only because it is global and has no task yet."""
         return self._service.spec.mode not in REPLICATED and not self._tasks and self.done()
 
     def overdue(self) -> DeadlineExceeded:
-        name, running = self._service.spec.name, sum(map(self._is_converged, self._places().values()))
+        self._refresh()
+        name, running = self._service.spec.name, len(self._converged)
         return DeadlineExceeded(
             f"service {name or self.service_id} has only {running} of {self._wanted()} tasks ready",
             hint=f"Run `swarmnet service ps {self.service_id}` to see why.",
@@ -119,23 +149,16 @@ class Convergence:
             return False
         if self.watched and self._is_updating():
             return False
-        places = self._places()
-        self._check_restartable(places.values())
-        return len(places) == self._wanted() == sum(map(self._is_converged, places.values()))
-
-    def _check_restartable(self, tasks: Iterable[types.Task]) -> None:
-        """Raise FailedPrecondition if a task has ended and its restart policy allows no restart."""
-        for task in tasks:
-            if task.state < types.TASK_STATE_COMPLETE or self._is_converged(task):
-                continue
-            same_place = [each for each in self._tasks.values() if place_of(each) == place_of(task)]
-            if not may_restart(task, same_place, self._service.spec.restart):
-                name, why = self._service.spec.name, task.message or state_name(task.state).lower()
-                raise FailedPrecondition(
-                    f"task {task_name(name, task.slot, task.node_id)} will not be restarted: {why}",
-                    hint=f"Run `swarmnet service logs {name}` to see its output, and "
-                    f"`swarmnet service update --force {name}` to restart it.",
-                )
+        self._refresh()
+        if self._given_up:
+            task = min((self._current[place] for place in self._given_up), key=age_of)
+            name, why = self._service.spec.name, task.message or state_name(task.state).lower()
+            raise FailedPrecondition(
+                f"task {task_name(name, task.slot, task.node_id)} will not be restarted: {why}",
+                hint=f"Run `swarmnet service logs {name}` to see its output, and "
+                f"`swarmnet service update --force {name}` to restart it.",
+            )
+        return len(self._current) == self._wanted() == len(self._converged)
 
     def _is_updating(self) -> bool:
         status, name = self._service.update_status, self._service.spec.name
@@ -164,22 +187,35 @@ class Convergence:
         changes = describe_service_changes(self._requested or spec, spec, rollback=True)
         return "".join(f"; {each}" for each in changes)
 
-    def _places(self) -> dict[Place, types.Task]:
-        """Return the newest task that should run in each slot, or on each reachable node if global."""
-        live = [task for task in self._tasks.values() if task.desired_state == types.TASK_STATE_RUNNING]
-        live = [task for task in live if task.slot or not task.unreachable]
-        if self.watched or is_job(self._service.spec):
-            live = [task for task in live if task.spec_version == self._service.spec_version]
-        live += filter(self._holds_up_slot, self._tasks.values())
-        return {place_of(task): task for task in sorted(live, key=age_of)}
+    def _refresh(self) -> None:
+        for place in self._changed:
+            self._classify(place)
+        self._changed.clear()
+
+    def _classify(self, place: Place) -> None:
+        self._current.pop(place, None)
+        for places in self._converged, self._given_up, self._lost:
+            places.discard(place)
+        tasks = self._in_place.get(place, {}).values()
+        if place not in self._uncounted and any(each.unreachable for each in tasks):
+            self._lost.add(place)
+        if live := [*filter(self._should_run, tasks), *filter(self._holds_up_slot, tasks)]:
+            task = self._current[place] = max(reversed(live), key=age_of)
+            if self._is_converged(task):
+                self._converged.add(place)
+            elif is_ended(task) and not may_restart(task, tasks, self._service.spec.restart):
+                self._given_up.add(place)
+
+    def _should_run(self, task: types.Task) -> bool:
+        if task.desired_state != types.TASK_STATE_RUNNING or (task.unreachable and not task.slot):
+            return False
+        needs_latest = self.watched or is_job(self._service.spec)
+        return not needs_latest or task.spec_version == self._service.spec_version
 
     def _holds_up_slot(self, task: types.Task) -> bool:
         """Report whether a slot waits for this unreachable task, even if the task is outdated or surplus."""
         is_kept = task.desired_state == types.TASK_STATE_RUNNING or self._service.spec.stateful
         return bool(task.slot) and task.unreachable and is_kept
-
-    def _unreachable(self) -> set[Place]:
-        return {place_of(task) for task in self._tasks.values() if task.unreachable}
 
     def _is_converged(self, task: types.Task) -> bool:
         """Report whether the task has completed and needs no restart, or is running and not a job's."""
@@ -192,8 +228,8 @@ class Convergence:
         if self._service.spec.mode in REPLICATED:
             return self._service.spec.replicas
         if self.watched and self._service.update_status.state not in _IN_PROGRESS:
-            return len(self._places())  # the remaining outdated tasks are on paused nodes
-        return max(self._desired - len(self._unreachable() - self._uncounted), len(self._places()))
+            return len(self._current)  # the remaining outdated tasks are on paused nodes
+        return max(self._desired - len(self._lost), len(self._current))
 
 
 def place_of(task: types.Task) -> Place:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import cProfile
 import io
+import random
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -15,7 +17,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.progress import Screen
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.core.compat.wording import TASK_RESTART_DELAY
-from swarmnet.core.errors import Unavailable
+from swarmnet.core.errors import FailedPrecondition, Unavailable
 
 SERVICE_ID = "s" * 25
 UPDATED, REMOVED = control.WatchEvent.UPDATED, control.WatchEvent.REMOVED
@@ -173,8 +175,7 @@ class _Loaded(Convergence):
         self, view: control.ServiceView, tasks: Sequence[types.Task], *, update: bool = False
     ) -> None:
         super().__init__(SERVICE_ID, update=update)
-        self._service, self._desired = view.service, view.desired
-        self._tasks = {task.meta.id: task for task in tasks}
+        self.take(view, tasks)
 
 
 RUNNING, FAILED = types.TASK_STATE_RUNNING, types.TASK_STATE_FAILED
@@ -325,6 +326,50 @@ def test_a_job_is_followed_until_its_last_run_is_complete() -> None:
     assert _Loaded(view, tasks).lines(bars=False)[1:] == ["1/2: complete", "2/2: complete"]
     tasks[1].state = types.TASK_STATE_RUNNING
     assert not _Loaded(view, tasks).done()
+
+
+def test_event_costs_the_same_in_a_large_service() -> None:
+    def count_calls(replicas):
+        progress = _Loaded(_view(replicas), [_task(f"t{n}", n, RUNNING) for n in range(1, replicas)])
+        assert not progress.done()
+        with cProfile.Profile() as profile:
+            progress.apply_event(_event(_task("t0", replicas, RUNNING)))
+            assert progress.lines(bars=False) == [f"overall progress: {replicas} out of {replicas} tasks"]
+            assert progress.done()
+        return sum(each.callcount for each in profile.getstats() if "convergence.py" in str(each.code))
+
+    assert 0 < count_calls(300) == count_calls(30)
+
+
+@pytest.mark.parametrize("update", [False, True])
+def test_progress_after_events_equals_a_fresh_reading(update: bool) -> None:
+    def outcome(progress):
+        try:
+            return progress.done(), progress.lines(bars=True)[0]
+        except FailedPrecondition as error:
+            return error.message
+
+    rng, view, tasks = random.Random(0), _view(2), {}
+    followed = _Loaded(view, [], update=update)
+    for _ in range(500):
+        number = rng.randrange(6)
+        task = _task(f"t{number}", 1 + number % 3, rng.choice([RUNNING, FAILED]), live=rng.random() < 0.7)
+        task.spec_version, task.unreachable = rng.randrange(2), rng.random() < 0.1
+        match rng.choice(["put", "put", "put", "remove", "reload", "service"]):
+            case "put":
+                tasks[number] = task
+                followed.apply_event(_event(task))
+            case "remove":
+                followed.apply_event(_event(tasks.pop(number, task), REMOVED))
+            case "reload":
+                tasks.pop(number, None)
+                followed.take(view, tasks.values())
+            case "service":
+                view = _view(2)
+                view.service.spec_version = rng.randrange(2)
+                view.service.spec.restart.condition = rng.choice(types.RestartCondition.values())
+                followed.apply_event(control.WatchEvent(action=UPDATED, service=view.service, index=1))
+        assert outcome(followed) == outcome(_Loaded(view, list(tasks.values()), update=update))
 
 
 def test_many_tasks_are_only_counted() -> None:
