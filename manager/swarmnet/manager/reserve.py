@@ -80,10 +80,10 @@ def _of_task(state: State, change: store.Change) -> Priority:
 
 
 def _replaces_drained_task(state: State, task: types.Task) -> bool:
-    siblings = state.get_index(Placement).tasks_of(task.service_id).values()
+    placement = state.get_index(Placement)
+    siblings = placement.in_slot(task) if task.slot else placement.tasks_of(task.service_id).values()
     return any(
-        each.slot == task.slot and each.desired_state < types.TASK_STATE_SHUTDOWN and _is_drained(state, each)
-        for each in siblings
+        each.desired_state < types.TASK_STATE_SHUTDOWN and _is_drained(state, each) for each in siblings
     )
 
 
