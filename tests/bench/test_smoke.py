@@ -35,7 +35,7 @@ FIGURES: Final = {
     "port_forward": 4,
     "probes": 2,
     "raft": 17,
-    "scale": 7,
+    "scale": 15,
     "size": 20,
 }
 """The number of figures that each benchmark prints in a smoke run."""
