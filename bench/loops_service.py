@@ -17,7 +17,7 @@ from swarmnet.core.orchestrator.tasks import is_running, is_wanted
 from swarmnet.core.store.objects import copy_of
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.manager.loops.loop import Plan
+from swarmnet.manager.loops.loop import BATCH, Plan
 
 _STEP_S: Final = 1.1 * UPDATE_PACE_S
 _UPDATE_STEPS: Final = 4
@@ -75,7 +75,8 @@ class OneService:
             due = [each for each in self._tasks() if each.state < each.desired_state and is_on_node(each)]
             if not due:
                 return started
-            local.put(self._state, *map(self._reported, due))
+            for first in range(0, len(due), BATCH):
+                local.put(self._state, *map(self._reported, due[first : first + BATCH]))
             started += sum(map(is_wanted, due))
 
     def _reported(self, task: types.Task) -> types.Task:
