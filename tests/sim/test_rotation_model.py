@@ -82,7 +82,7 @@ class Replay:
         if step.create > numbers[-1] + 1:
             self._skipped_to.append(step.create)
         self.seen["deferred"] += is_deferred and not step.create
-        self.seen["released"] += bool(step.create) and self._scope.reason == rotation.NODE_DOWN
+        self.seen["released"] += bool(step.create) and self._scope.reason == "node down"
         self.seen["late"] += bool(step.late)
         self.seen["still late"] += bool(step.late) and timers.final_wait is None
         self.seen["absent"] += any(not each.late for each in self._scope.epochs[-1].skipped)

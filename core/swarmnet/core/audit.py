@@ -20,14 +20,13 @@ from swarmnet.core.network.encrypting import progress_word
 from swarmnet.core.network.entitlement import holders, may_hold_networks, recipients, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.network.keys.rotation import NODE_DOWN, SCHEDULED
 from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.orchestrator.attached import task_view
-from swarmnet.core.store.events import TASK_ASSIGNED, CollectedEvents, Facts, Subject
+from swarmnet.core.store.events import CollectedEvents, Facts, Subject
+from swarmnet.core.store.key_reasons import KeyReason
 from swarmnet.core.store.state import Event, State, Written
 
 _KEY: Final = types.EVENT_TYPE_KEY
-_DEFAULT_REASON: Final = "requested"
 
 
 class Audit:
@@ -71,7 +70,7 @@ class Audit:
                 before = after ^ moves[node_id] if node is not None and may_hold_networks(node) else after
             has_returned = _has_returned(change) and is_enabled(self._state, Feature.UNREACHABLE_TASKS)
             for scope_id in sorted(after if has_returned else after - before):
-                why = "node returned" if scope_id in before else _why_gained(change, scope_id)
+                why = KeyReason.NODE_RETURNED if scope_id in before else _why_gained(change, scope_id)
                 gained.add((scope_id, node_id))
                 for subject in self._live_epochs(scope_id):
                     events.add(_KEY, "issue", subject, (node_id,), why)
@@ -115,24 +114,24 @@ def _issued_to(state: State, scope_id: str) -> frozenset[str]:
 
 def _why_gained(change: Event | None, scope_id: str) -> str:
     if change is None:
-        return TASK_ASSIGNED
+        return KeyReason.TASK_ASSIGNED
     if change.old is None:
-        return "node joined"
-    return "node is a worker" if scope_id == GOSSIP_SCOPE else TASK_ASSIGNED
+        return KeyReason.NODE_JOINED
+    return KeyReason.NODE_IS_WORKER if scope_id == GOSSIP_SCOPE else KeyReason.TASK_ASSIGNED
 
 
 def _why_lost(change: Event | None) -> tuple[str, str]:
     """Return the audit event's (action, reason) for a node that lost its right to keys in this change."""
     if change is None:
-        return "withdraw", "last task ended"
+        return "withdraw", KeyReason.LAST_TASK_ENDED
     if change.new is None:
-        return "withdraw", "node removed"
+        return "withdraw", KeyReason.NODE_REMOVED
     node = cast("types.Node", change.new)
     if node.fenced:  # by a leader before 0.4.0
         return "fence", node.message or "fenced"
     if node.role == types.ROLE_MANAGER:
-        return "withdraw", "node promoted"
-    return "withdraw", "node drained by force" if node.drained_by_force else "last task ended"
+        return "withdraw", KeyReason.NODE_PROMOTED
+    return "withdraw", KeyReason.NODE_DRAINED_BY_FORCE if node.drained_by_force else KeyReason.LAST_TASK_ENDED
 
 
 def _add_scope_events(
@@ -160,10 +159,14 @@ def _add_scope_events(
                 events.add(_KEY, "acknowledge", (scope_id, name, current), up, reason)
         if new.again and not old.again:
             events.add(
-                _KEY, "rotate", (scope_id, name, current), (), new.again_reason or reason or _DEFAULT_REASON
+                _KEY,
+                "rotate",
+                (scope_id, name, current),
+                (),
+                new.again_reason or reason or KeyReason.REQUESTED,
             )
         elif new.deferred_for and not old.deferred_for:
-            events.add(_KEY, "rotate", (scope_id, name, current), (), NODE_DOWN)
+            events.add(_KEY, "rotate", (scope_id, name, current), (), KeyReason.NODE_DOWN)
     if old is not None and before & after:  # the change that ends a rotation may begin the next one
         reason = old.reason or reason
     for number in sorted(before - after):
@@ -185,16 +188,20 @@ def _add_skip_events(events: CollectedEvents, state: State, change: Event) -> No
 
 def _reason(state: State, old: types.KeyScope | None, new: types.KeyScope | None) -> str:
     if old is None:
-        return "swarm created" if new is not None and new.meta.id == GOSSIP_SCOPE else "network created"
+        return (
+            KeyReason.SWARM_CREATED
+            if new is not None and new.meta.id == GOSSIP_SCOPE
+            else KeyReason.NETWORK_CREATED
+        )
     if new is None:
-        return "network removed"
+        return KeyReason.NETWORK_REMOVED
     if {each.number for each in old.epochs} & {each.number for each in new.epochs}:
         return new.reason or old.reason
     # Without holders, a whole rotation is one change. Reasons decide how events merge, and so their ids.
     if _current(new) - _current(old) < EPOCHS_SKIPPED and is_enabled(state, Feature.INSTANT_ROTATIONS):
         is_deferred = old.deferred_for and is_enabled(state, Feature.DEFERRED_REASONS)
-        return old.again_reason or old.reason or (NODE_DOWN if is_deferred else SCHEDULED)
-    return "swarm recovered"
+        return old.again_reason or old.reason or (KeyReason.NODE_DOWN if is_deferred else KeyReason.SCHEDULED)
+    return KeyReason.SWARM_RECOVERED
 
 
 def _current(scope: types.KeyScope) -> int:

@@ -10,7 +10,8 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 MESSAGE = re.compile(
-    r"(.*\.(message|error|hint|strerror|details\(\))|.*stderr|(.*_)?(message|details|hint|warning|why)|error"
+    r"(.*\.(message|error|hint|strerror|postponed|eviction_wait|details\(\))|.*stderr"
+    r"|(.*_)?(message|details|hint|warning|why)|error|(?!error\.|info\.).*\.(again_)?reason"
     r"|reason|output|(str|repr)\((.*error|exc|cause|refusal)\)|.*\['(Error|Err|Message)'\])"
     r"(\.(lower|casefold|strip|decode)\(.*\))*"
 )
@@ -21,6 +22,7 @@ REGEX_SEARCHES = {"search", "match", "fullmatch", "findall", "finditer"}
 NO_DECISION_BY_WORDING = {
     ("cli/lab/demo/attacks.py", "expected in output"): "the demo checks the wording itself",
     ("cli/lab/demo/attacks.py", "'service create' in output"): "the same",
+    ("core/store/events.py", "facts.reason in _MANAGERS_REASONS"): "a set of KeyReason codes",
     ("manager/raft/guard.py", "'prevLogIdx' in message"): "a Raft message is a dict",
     ("manager/raft/transport/codec.py", "'prevLogIdx' in message"): "the same",
     ("manager/raft/transport/codec.py", "'transmission' in message"): "the same",
@@ -90,6 +92,7 @@ def test_only_compat_matches_messages_and_each_reason_code_has_one_writer():
     "source",
     [
         "node.message == LEFT",
+        "scope.reason in (SCHEDULED, 'node down')",
         "node.message == wording.NODE_LEFT",
         "each.message.startswith('refused: ')",
         "_UNKNOWN in answer.error",

@@ -60,6 +60,8 @@ def task_reason(task: types.Task) -> types.TaskReason.ValueType:
         return types.TASK_REASON_RESTART_DELAY
     if task.message == f"waits until task {task.after} has stopped":
         return types.TASK_REASON_PREDECESSOR
+    if task.message and task.state == types.TASK_STATE_NEW:  # from the allocator of a leader before 0.7.0
+        return types.TASK_REASON_ADDRESS
     return types.TASK_REASON_UNSPECIFIED
 
 

@@ -24,6 +24,7 @@ from swarmnet.core.limits import (
     KEPT_OTHER_EVENTS,
     KEPT_REFUSALS,
 )
+from swarmnet.core.store.key_reasons import KeyReason
 
 Subject: TypeAlias = tuple[str, str, int]
 """The object that an event is about: (id, name, key epoch)."""
@@ -40,11 +41,19 @@ LOCAL_RESTART: Final = "local-restart"
 EXEC: Final = "exec"
 PORT_FORWARD: Final = "port-forward"
 CREDENTIALS_RENEW: Final = "credentials-renew"
-TASK_ASSIGNED: Final = "task assigned"
-_MANAGERS_REASONS: Final = frozenset(
+_MANAGERS_REASONS: Final[frozenset[str]] = frozenset(
     {
-        *("scheduled", "requested", "swarm created", "swarm recovered", "network created", "network removed"),
-        *("node joined", "node removed", "node promoted", "node demoted", "node drained by force"),
+        KeyReason.SCHEDULED,
+        KeyReason.REQUESTED,
+        KeyReason.SWARM_CREATED,
+        KeyReason.SWARM_RECOVERED,
+        KeyReason.NETWORK_CREATED,
+        KeyReason.NETWORK_REMOVED,
+        KeyReason.NODE_JOINED,
+        KeyReason.NODE_REMOVED,
+        KeyReason.NODE_PROMOTED,
+        KeyReason.NODE_DEMOTED,
+        KeyReason.NODE_DRAINED_BY_FORCE,
     }
 )
 """Reasons of key events that no worker can cause."""
@@ -85,7 +94,8 @@ class CollectedEvents:
         **attributes: str,
     ) -> None:
         pairs = tuple(sorted(attributes.items())) if attributes else ()
-        group = (type_, action, tuple(sorted(nodes)) if nodes else (), reason, pairs)
+        stored = reason.value if isinstance(reason, KeyReason) else reason  # marshal refuses an enum
+        group = (type_, action, tuple(sorted(nodes)) if nodes else (), stored, pairs)
         self._subjects.setdefault(group, []).append(subject)
 
     def facts(self) -> list[Facts]:
@@ -265,7 +275,8 @@ def _source_of(facts: Facts) -> str:
         return node or dict(facts.attributes).get("address", "")
     if facts.reason in _MANAGERS_REASONS:
         return ""
-    return node if facts.action in ("withdraw", "fence") or facts.reason == TASK_ASSIGNED else _ROTATIONS
+    names_worker = facts.action in ("withdraw", "fence") or facts.reason == KeyReason.TASK_ASSIGNED
+    return node if names_worker else _ROTATIONS
 
 
 def _category_of(facts: Facts) -> str:

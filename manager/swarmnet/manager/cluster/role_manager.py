@@ -18,6 +18,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotLeader, SwarmnetError
 from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.identity.roles import wanted_role
+from swarmnet.core.store.key_reasons import KeyReason
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text import hostport
 from swarmnet.core.text.timestamps import seconds
@@ -147,7 +148,7 @@ def apply_raft_membership(
         if changed == node:
             continue
         if changed.role != node.role:
-            what = "node promoted" if changed.role == types.ROLE_MANAGER else "node demoted"
+            what = KeyReason.NODE_PROMOTED if changed.role == types.ROLE_MANAGER else KeyReason.NODE_DEMOTED
             rekey_without(transaction, node.meta.id, what)
             if node.role == types.ROLE_MANAGER:
                 replace_endpoint_key(transaction, now)

@@ -15,6 +15,7 @@ from swarmnet.core.network.keys.down_holders import describe_standing, urgency
 from swarmnet.core.network.keys.rotation import terms_of
 from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.network.keys.standing import is_up, standing
+from swarmnet.core.store.key_reasons import KeyReason
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.control.context import HandlerGroup
@@ -56,7 +57,7 @@ class KeyHandlers(HandlerGroup):
         selected = _selected_scopes(Transaction(self._store.state), request.ref)
         for first in range(0, len(selected), _BATCH_SIZE):
             rotate = partial(
-                request_rotation, scope_ids=selected[first : first + _BATCH_SIZE], reason="requested"
+                request_rotation, scope_ids=selected[first : first + _BATCH_SIZE], reason=KeyReason.REQUESTED
             )
             response.scopes.extend(await self._store.transact(rotate))
         return response

@@ -13,6 +13,7 @@ from swarmnet.core.identity.roles import is_being_promoted, wanted_role
 from swarmnet.core.ids import check_name
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
 from swarmnet.core.store.calls import call_of
+from swarmnet.core.store.key_reasons import KeyReason
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.cluster.roles import check_majority, check_promotable, check_role
@@ -121,7 +122,7 @@ class NodeHandlers(HandlerGroup):
             if not is_member:  # a manager has left Raft already, so its removal must finish
                 check_version(removed, request.version, f"node {removed.hostname}")
             _check_down(removed, force=request.force)
-            rekey_without(transaction, removed.meta.id, "node removed")
+            rekey_without(transaction, removed.meta.id, KeyReason.NODE_REMOVED)
             if removed.role == types.ROLE_MANAGER:
                 replace_endpoint_key(transaction, seconds(self._store.now()))
             transaction.remove(removed)
@@ -220,7 +221,7 @@ def _update_forced_drain(transaction: Transaction, node: types.Node, *, force: b
     The flag stays set for as long as the node is drained, even if a later drain request omits force.
     """
     if force:
-        rekey_without(transaction, node.meta.id, "node drained by force", stays=True)
+        rekey_without(transaction, node.meta.id, KeyReason.NODE_DRAINED_BY_FORCE, stays=True)
     drained = node.availability == types.AVAILABILITY_DRAIN
     node.drained_by_force = drained and (force or node.drained_by_force)
 

@@ -29,6 +29,7 @@ from swarmnet.core.network.keys.standing import (
     up,
     without_recovered,
 )
+from swarmnet.core.store.key_reasons import KeyReason
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.compat.derivations import set_derivation
 from swarmnet.manager.loops.loop import BATCH_BYTES, Batch
@@ -87,7 +88,7 @@ def request_rotation(transaction: Transaction, scope_ids: Iterable[str], reason:
 
 
 def request_limited_rotation(
-    transaction: Transaction, scope_ids: Iterable[str], reason: str, now: float
+    transaction: Transaction, scope_ids: Iterable[str], reason: KeyReason, now: float
 ) -> None:
     """Request key rotations on a worker's behalf. Each starts as soon as its scope's rate limit allows."""
     for scope_id in scope_ids:
@@ -108,9 +109,9 @@ def rekey_after_silence(transaction: Transaction, network_ids: Iterable[str], no
         # The endpoint index follows commits, so the node is still among the holders.
         down = [each for each in holders(transaction, network_id) if each.state == types.NODE_STATE_DOWN]
         if may_defer and any(map(_has_left, down)):
-            request_limited_rotation(transaction, (network_id,), "node left", now)
+            request_limited_rotation(transaction, (network_id,), KeyReason.NODE_LEFT, now)
         elif not (may_defer and down):
-            request_limited_rotation(transaction, (network_id,), rotation.NODE_DOWN, now)
+            request_limited_rotation(transaction, (network_id,), KeyReason.NODE_DOWN, now)
         elif (scope := transaction.get(types.KeyScope, network_id)) is not None:
             changed = transaction.edit(scope)
             changed.deferred_for[:] = sorted({*scope.deferred_for, *(each.index for each in down)})
@@ -124,7 +125,7 @@ def _rekey_if_left(transaction: Transaction, scope_id: str, now: float) -> bool:
     if scope is None or not scope.deferred_for:
         return False
     if any(_has_left(each) and each.index in scope.deferred_for for each in transaction.scan(types.Node)):
-        request_limited_rotation(transaction, (scope_id,), "node left", now)
+        request_limited_rotation(transaction, (scope_id,), KeyReason.NODE_LEFT, now)
     return transaction.peek(types.KeyScope, scope_id) is not scope
 
 
@@ -161,7 +162,7 @@ def _put_request(transaction: Transaction, scope: types.KeyScope) -> None:
     transaction.put(scope)
 
 
-def rekey_for_worker(transaction: Transaction, node_id: str, reason: str, now: float) -> None:
+def rekey_for_worker(transaction: Transaction, node_id: str, reason: KeyReason, now: float) -> None:
     """Request a rate-limited rotation of all keys that a worker holds.
 
     If the requests do not fit into one Raft command, only the first key scopes rotate, including gossip.
@@ -179,7 +180,7 @@ def _held_by(transaction: Transaction, node_id: str) -> frozenset[str]:
 
 
 def rekey_without(
-    transaction: Transaction, node_id: str, reason: str, *, stays: bool = False
+    transaction: Transaction, node_id: str, reason: KeyReason, *, stays: bool = False
 ) -> tuple[str, ...]:
     """Request a rotation of all keys that the node holds; a manager holds all. `stays` exempts gossip keys.
 
@@ -200,7 +201,7 @@ def rekey_without(
     return request_rotation(transaction, sorted(held - {GOSSIP_SCOPE} if stays else held), reason)
 
 
-def _rekey_all(transaction: Transaction, reason: str, *, keep_gossip: bool) -> None:
+def _rekey_all(transaction: Transaction, reason: KeyReason, *, keep_gossip: bool) -> None:
     """Schedule a key rotation of every scope, in batches. A schedule that is in progress starts over."""
     cluster = transaction.edit(transaction.cluster())
     keep_gossip &= cluster.rekeying.keep_gossip or not cluster.HasField("rekeying")
@@ -287,7 +288,7 @@ class KeyManager:
                 served = [e for e in nodes if e.meta.id not in stand.cut_off] if stand.cut_off else nodes
                 users = boot_key_users(transaction, scope, served) if is_idle else set()
                 if users and can_replace_boot_keys(scope, served, users, self._acks):
-                    request_limited_rotation(transaction, (scope_id,), "forward secrecy", now)
+                    request_limited_rotation(transaction, (scope_id,), KeyReason.FORWARD_SECRECY, now)
                     taken += 1
                     continue
                 each_counts = stepped != math.inf or users or may_recover(scope, nodes)

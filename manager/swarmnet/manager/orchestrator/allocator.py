@@ -130,7 +130,7 @@ class _Pass:
         if problem:
             problems[task.spec_version] = problem
             changed.CopyFrom(task)
-            set_task_message(changed, problem)
+            set_task_message(changed, problem, types.TASK_REASON_ADDRESS)
         else:
             changed.state = types.TASK_STATE_PENDING
             set_task_message(changed, *_pending_message(changed))

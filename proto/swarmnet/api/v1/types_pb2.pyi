@@ -495,6 +495,8 @@ class _TaskReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskReason
     """PREPARING: its process runs, but has not passed its health check"""
     TASK_REASON_VOLUME: _TaskReason.ValueType  # 5
     """PENDING: it waits because of a local volume. Since 0.7.0"""
+    TASK_REASON_ADDRESS: _TaskReason.ValueType  # 6
+    """NEW: it cannot get an address on one of its networks. Since 0.7.0"""
 
 class TaskReason(_TaskReason, metaclass=_TaskReasonEnumTypeWrapper):
     """The ordinary steps that a task's message can report."""
@@ -510,6 +512,8 @@ TASK_REASON_STARTING: TaskReason.ValueType  # 4
 """PREPARING: its process runs, but has not passed its health check"""
 TASK_REASON_VOLUME: TaskReason.ValueType  # 5
 """PENDING: it waits because of a local volume. Since 0.7.0"""
+TASK_REASON_ADDRESS: TaskReason.ValueType  # 6
+"""NEW: it cannot get an address on one of its networks. Since 0.7.0"""
 Global___TaskReason: _TypeAlias = TaskReason  # noqa: Y015
 
 class _StandIn:
@@ -3944,7 +3948,7 @@ class KeyScope(_message.Message):
     DEFERRED_FOR_FIELD_NUMBER: _builtins.int
     phase: Global___RotationPhase.ValueType
     reason: _builtins.str
-    """of the rotation in progress: "scheduled", "requested", "node removed", ..."""
+    """of the rotation in progress, as a stable code: "scheduled", "requested", "node removed", ..."""
     again: _builtins.bool
     """another rotation was requested during this one"""
     again_reason: _builtins.str

@@ -12,6 +12,7 @@ from swarmnet.core.errors import Cause, FailedPrecondition, NotFound
 from swarmnet.core.identity.node_status import has_left, is_refused, set_node_message
 from swarmnet.core.orchestrator.slots.nodes import Presence, presence_of
 from swarmnet.core.orchestrator.task_reasons import reason_of, set_task_message
+from swarmnet.core.store.key_reasons import KeyReason
 
 
 def test_texts_that_older_releases_match_are_unchanged():
@@ -64,7 +65,7 @@ def test_older_managers_message_replaces_the_codes():
     ],
 )
 def test_task_reason_follows_the_last_writer(reason, released):
-    task = types.Task(after="t1", message=released)
+    task = types.Task(state=types.TASK_STATE_PENDING, after="t1", message=released)
     assert reason_of(task) == reason
     set_task_message(task, "any words", reason)
     assert reason_of(task) == reason
@@ -101,3 +102,19 @@ def test_missing_object_is_known_from_any_release():
 def test_older_managers_additions_are_recognized():
     assert wording.is_addition("service db gains the allow-from rule web:80", "db")
     assert not wording.is_addition("service db regains the allow-from rule web:80", "db")
+
+
+def test_older_leaders_message_on_a_new_task_means_that_it_lacks_an_address():
+    assert reason_of(types.Task(state=types.TASK_STATE_NEW, message="full")) == types.TASK_REASON_ADDRESS
+    assert not reason_of(types.Task(state=types.TASK_STATE_NEW))
+    assert not reason_of(types.Task(state=types.TASK_STATE_PENDING, message="full"))
+
+
+def test_key_reasons_keep_their_released_values():
+    assert set(KeyReason) >= {
+        *("scheduled", "requested", "swarm created", "swarm recovered", "network created"),
+        *("network removed", "node joined", "node removed", "node promoted", "node demoted"),
+        *("node drained by force", "node down", "node left", "node returned", "node is a worker"),
+        *("task assigned", "last task ended", "forward secrecy", "soft limit reached, or SAs lost"),
+        *("state was rolled back", "a host was put back to an earlier moment"),
+    }

@@ -54,6 +54,7 @@ from swarmnet.core.limits import (
 from swarmnet.core.moment import steady
 from swarmnet.core.network.keys import rotation_budget
 from swarmnet.core.network.keys.skipped_nodes import skipped
+from swarmnet.core.store.key_reasons import KeyReason
 from swarmnet.core.text.timestamps import seconds, stamp
 
 STABLE: Final = types.ROTATION_PHASE_STABLE
@@ -84,9 +85,6 @@ class Ack:
 
 FINAL_WAIT_S: Final = 60.0
 """The length of a step's final wait, unless the deadline is shorter."""
-ROLLED_BACK: Final = "state was rolled back"
-NODE_DOWN: Final = "node down"
-SCHEDULED: Final = "scheduled"
 _MAX_CLOCK_ERROR_S: Final = 10 * 365 * 86400
 """Bounds the epoch number that a holder's report can lead to, so that none can use up the numbers."""
 MAX_ERROR_CHARS: Final = 300
@@ -289,7 +287,8 @@ def skips_at(scope: types.KeyScope, deadline_s: float) -> float:
 
 def is_routine(scope: types.KeyScope) -> bool:
     """Report whether a rotation is in progress, and no request or revocation waits for its end."""
-    return scope.phase != STABLE and scope.reason in (SCHEDULED, NODE_DOWN) and not scope.again_reason
+    may_wait = scope.reason in (KeyReason.SCHEDULED, KeyReason.NODE_DOWN)
+    return scope.phase != STABLE and may_wait and not scope.again_reason
 
 
 def advance(
@@ -319,7 +318,7 @@ def advance(
                 stable, wake_at=min(stable.wake_at, now + left_s), timers=Timers(calm_since=calm_since)
             )
         requested = _in_phase(scope, STABLE, now)
-        rotation_budget.request(requested, NODE_DOWN, now)
+        rotation_budget.request(requested, KeyReason.NODE_DOWN, now)
         return _start(requested, up, acks, now, terms)
     rotation_began = _began(timers.rotation_began, seconds(scope.epochs[-1].created_at), now)
     phase_began = _began(timers.phase_began, seconds(scope.phase_started_at), now)
@@ -419,15 +418,15 @@ def _start(
 ) -> Step:
     current, cause = _newest(scope), ""
     if scope.again:
-        reason = scope.reason or scope.again_reason or "requested"
+        reason = scope.reason or scope.again_reason or KeyReason.REQUESTED
     elif now >= seconds(scope.due_at):
-        reason = scope.again_reason or SCHEDULED
+        reason = scope.again_reason or KeyReason.SCHEDULED
     elif not (cause := min((n for n in up if _asks_to_rotate(acks.get(n, _NO_ACK), current)), default="")):
         return _wait_until_due(scope, now, terms)
     elif (available_at := rotation_budget.available_at(scope, now)) > now:
         return Step(min(available_at, seconds(scope.due_at)), decisive="")
     else:
-        reason = ROLLED_BACK if acks[cause].retired >= current else "soft limit reached, or SAs lost"
+        reason = KeyReason.STATE_ROLLED_BACK if acks[cause].retired >= current else KeyReason.EXHAUSTED
     retired = max((acks[node].retired for node in up & acks.keys()), default=0)
     next_epoch = current + 1 if retired < current else _epoch_past(retired, current, now)
     changed = _in_phase(scope, PREPARE, now)

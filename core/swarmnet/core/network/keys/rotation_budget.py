@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import WORKER_ROTATION_BURST, WORKER_ROTATION_INTERVAL_S
+from swarmnet.core.store.key_reasons import KeyReason
 from swarmnet.core.text.timestamps import seconds, stamp
 
 
@@ -22,7 +23,7 @@ def spend(scope: types.KeyScope, now: float) -> None:
     scope.budget_full_at.CopyFrom(stamp(_full_at(scope, now) + WORKER_ROTATION_INTERVAL_S))
 
 
-def request(scope: types.KeyScope, reason: str, now: float) -> None:
+def request(scope: types.KeyScope, reason: KeyReason, now: float) -> None:
     """Record in `scope` a key rotation that a worker triggered, delayed if the rate limit is exhausted.
 
     A delayed rotation counts against the limit when it starts.

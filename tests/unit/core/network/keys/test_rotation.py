@@ -485,7 +485,7 @@ def test_rotation_skips_the_epochs_that_a_holder_has_retired(retired: int) -> No
     w = world("a")
     w.acks_by_node["a"] = Ack(frozenset({retired + 1}), retired + 1, retired=retired)
     step = w.step()
-    assert (step.cause, w.scope.reason) == ("a", rotation.ROLLED_BACK)
+    assert (step.cause, w.scope.reason) == ("a", "state was rolled back")
     assert step.create > retired + MAX_LIVE_EPOCHS
     assert step.create % 16 not in {1, (retired + 1) % 16, (retired + 2) % 16}
     assert w.step().decisive == "a"

@@ -6,7 +6,7 @@ from tests.unit.core.network.keys.test_rotation_steps import BOTH, EXHAUSTED, NE
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.wording import NODE_LEFT
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.network.keys.rotation import NODE_DOWN, PREPARE, RETIRE, SCHEDULED, STABLE, SWITCH
+from swarmnet.core.network.keys.rotation import PREPARE, RETIRE, STABLE, SWITCH
 from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.network.keys.standing import (
     Standing,
@@ -37,11 +37,11 @@ def missed(state, *by_epoch):
         pytest.param(scope(), 1400, set(), id="stable"),
         pytest.param(scope(again_reason=URGENT), 1100, set(), id="deferred"),
         pytest.param(scope(again=True), None, set(), id="requested"),
-        pytest.param(scope(PREPARE, reason=SCHEDULED), 400, {"w2"}, id="preparing"),
-        pytest.param(scope(SWITCH, reason=NODE_DOWN), 400, {"w2"}, id="switching"),
-        pytest.param(scope(RETIRE, reason=SCHEDULED), 1400, set(), id="retiring"),
+        pytest.param(scope(PREPARE, reason="scheduled"), 400, {"w2"}, id="preparing"),
+        pytest.param(scope(SWITCH, reason="node down"), 400, {"w2"}, id="switching"),
+        pytest.param(scope(RETIRE, reason="scheduled"), 1400, set(), id="retiring"),
         pytest.param(scope(PREPARE, reason=URGENT), None, set(), id="urgent"),
-        pytest.param(scope(PREPARE, reason=SCHEDULED, again_reason=URGENT), None, set(), id="urgent next"),
+        pytest.param(scope(PREPARE, reason="scheduled", again_reason=URGENT), None, set(), id="urgent next"),
     ],
 )
 def test_down_holder_keeps_the_key_and_only_a_routine_rotation_waits(state, until, spared):
@@ -58,13 +58,13 @@ def test_down_holder_keeps_the_key_and_only_a_routine_rotation_waits(state, unti
     ids=["stranded", "gossip"],
 )
 def test_no_rotation_waits_for_a_stranded_holder_or_in_the_gossip_scope(phase, until, scope_id, holder):
-    state = scope(phase, reason=SCHEDULED)
+    state = scope(phase, reason="scheduled")
     state.meta.id = scope_id
     assert standing(state, [holder], DEADLINE_S) == Standing(set(), {"w1": until}, set(), set(), defers=True)
 
 
 def test_holders_that_left_or_are_cut_off_delay_nothing():
-    state = missed(scope(SWITCH, reason=SCHEDULED), [1, 2], [3, 4])
+    state = missed(scope(SWITCH, reason="scheduled"), [1, 2], [3, 4])
     holders = [node(1, DOWN, message=NODE_LEFT), node(2, DOWN), node(3, DOWN), node(4)]
     assert standing(state, holders, DEADLINE_S) == Standing({"w4"}, {}, {"w2", "w3"}, set(), defers=False)
 

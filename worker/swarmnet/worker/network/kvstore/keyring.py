@@ -26,6 +26,7 @@ from swarmnet.core.network.keys.rotation import Ack, ScopeTimers, Terms
 from swarmnet.core.network.kvstore.cache import KEEPER, KEYS
 from swarmnet.core.network.kvstore.sealing import NONCE_BYTES, read_scope, seal, unseal
 from swarmnet.core.secret import SecretBytes
+from swarmnet.core.store.key_reasons import KeyReason
 from swarmnet.worker.network.kvstore.registry import Registry
 from swarmnet.worker.network.kvstore.stores.store import ABSENT
 
@@ -88,7 +89,7 @@ class Keyring:
             stored = shared.SharedKeys.FromString(row[0])
             scope = read_scope(stored)
             scope.again = True
-            scope.reason = scope.reason or "requested"
+            scope.reason = scope.reason or KeyReason.REQUESTED
             if await self._put(scope, unseal(self._sealing, stored), create=0, expect=row[1]):
                 return
 
