@@ -235,6 +235,9 @@ def update(
     keys with its last task there. With --force, the tasks are rescheduled immediately and the keys of their
     networks are rotated. With --wait, the exit status is 2 if a replacement fails or a task may still run.
 
+    Stateful tasks stop last, and only while fewer than --update-parallelism of their service's other replicas
+    are down. --force overrides both; they still get their stop grace period and stay with their volumes.
+
     A worker with a duplicate hostname gets no tasks constrained to that hostname until you use --accept-name.
 
     Use --accept-certificate when a node is refused because its disk, or the managers' disks, were restored

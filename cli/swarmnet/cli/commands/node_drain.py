@@ -14,6 +14,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.progress import follow, newer_of
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo, echo_warnings
+from swarmnet.cli.output.stateful_waits import is_waiting, wait_advice
 from swarmnet.core.errors import Conflict
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.impairments import cut_off_nodes
@@ -122,6 +123,9 @@ class Drain:
             return move, text or "stopped"
         if here.unreachable and (here.spec.stateful or not here.unkillable):
             return _Move.FAILED, f"may still run: {here.message}"
+        if is_waiting(here):
+            advice = f". {wait_advice(here)}" if here.eviction_wait_is_quorum else ""
+            return _Move.UNDER_WAY, f"still serving, because {here.eviction_wait}{advice}"
         if move is _Move.FAILED and is_wanted(here):
             text += "; it will stop anyway, unless you end the drain with --availability active"
         return _Move.UNDER_WAY, "; ".join(

@@ -171,7 +171,7 @@ def _remarks(snapshot: Snapshot, now_s: float) -> list[Remark]:
         key if now_s - seconds(key.scope.phase_started_at) >= _WAIT_GRACE_S else _without_wait(key)
         for key in swarm.keys
     ]
-    found = swarm_health.findings(replace(swarm, keys=keys), now_s) if known else ()
+    found = swarm_health.findings(replace(swarm, keys=keys, tasks=snapshot.tasks), now_s) if known else ()
     findings = [each for each in found if each.subject != "keys" or each.state != "ok"]
     if snapshot.health is not None:
         findings += swarm_health.host_findings(snapshot.health)

@@ -79,3 +79,15 @@ def test_wait_fails_if_the_drain_is_ended(host):
 def test_wait_without_a_drain_changes_nothing(host):
     assert host.swarmnet("node", "update", "--availability=pause", "--wait", "w1").status
     assert not host.fake.requests["UpdateNode"]
+
+
+@pytest.mark.parametrize("is_quorum", [True, False])
+def test_wait_says_why_a_stateful_task_still_serves(host, is_quorum):
+    wait = {"eviction": types.EVICTION_REQUIRED, "eviction_wait": "why", "eviction_wait_is_quorum": is_quorum}
+    for state in RUNNING, SHUTDOWN:
+        host.fake.events.put(control.WatchEvent(index=1, task=task(1, state, **wait)))
+    result = host.swarmnet(*DRAIN)
+    assert "web.1: still serving, because why" in result.err
+    for advice in "Bring back", "--update-parallelism N web", "drain --force node-w1":
+        assert (advice in result.err) == is_quorum
+    assert (result.status, result.err.splitlines()[-1]) == (0, "web.1: stopped")

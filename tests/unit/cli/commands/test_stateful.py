@@ -238,3 +238,33 @@ async def test_scale_down_waits_for_an_unreachable_stateful_task(api, swarm):
     add_task(swarm, "w2", slot=1, desired_state=types.TASK_STATE_REMOVE, **SILENT)
     assert not (await load_progress(api)).done()
     assert [each.node_id for each in (await named("GetService", "db")(api)).waiting] == ["node-w2"]
+
+
+@pytest.mark.parametrize(("is_quorum", "state"), [(True, "warning"), (False, "ok")])
+def test_status_says_why_an_evicted_task_still_runs(host, swarm, is_quorum, state):
+    put(swarm.state, service("db", stateful=True))
+    add_task(
+        swarm, "w1", eviction=types.EVICTION_REQUIRED, eviction_wait="why", eviction_wait_is_quorum=is_quorum
+    )
+    found = status(host)["drains"]
+    assert (found["State"], found["Message"]) == (state, "db.1 still runs on node w1, because why")
+    assert ("--update-parallelism N db" in found["Fix"]) == is_quorum
+    assert "drain --force node-w1" in found["Fix"]
+    edit(swarm.state, types.Task, "task-w1", lambda task: setattr(task, "desired_state", SHUTDOWN))
+    assert "drains" not in status(host)
+
+
+def test_advice_for_a_postponed_update_fits_its_cause(host, swarm):
+    put(swarm.state, service("db", stateful=True))
+    add_task(swarm, "w1")
+    edit(swarm.state, types.Service, "svc-db", lambda found: setattr(found.update_status, "postponed", "why"))
+    assert status(host)["updates"]["Fix"].startswith("Bring back the replicas")
+    sick = types.CONDITION_KIND_CANNOT_RUN_TASKS
+    edit(swarm.state, types.Node, "node-w1", lambda found: found.capabilities.conditions.add(kind=sick))
+    assert status(host)["updates"]["Fix"].startswith("Repair the host")
+
+
+def test_status_tolerates_a_service_that_is_removed_meanwhile(host):
+    gone = service("db", 0, stateful=True)
+    host.fake.answers["ListServices"] = [control.ListServicesResponse(services=[{"service": gone}])]
+    assert "services" in status(host)
