@@ -320,7 +320,7 @@ test-extended: setup
 	@$(MAKE) --no-print-directory check-extended
 	$(SUITE)
 
-test-nightly: setup .venv/bin/consul .venv/host-programs
+test-nightly: setup .venv/bin/consul .venv/host-programs out/applications/built
 	@$(MAKE) --no-print-directory test-wheel ARGS=
 	CONSUL=$(CURDIR)/$(BIN)/consul $(SUITE)
 
@@ -331,7 +331,7 @@ test-wheel: setup compiled
 	@$(PACKAGED)/bin/python -m tests.suites $@ $(ARGS)
 
 ON_HOST := not kernel and not compose and not vm and not applications and not runtimes
-test-host: setup .venv/host-programs
+test-host: setup .venv/host-programs out/applications/built
 	@temporary=$$(mktemp -d /tmp/tests-XXXXXX)   # not shared with another run; kept when a test failed
 	$(PYTEST) -m "$(ON_HOST)" --basetemp=$$temporary/t $(ARGS)
 	rm -rf $$temporary

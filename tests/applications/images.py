@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tests import registries
+from tests.unit.image_layouts import Layout
 
 LAYERS = Path(__file__).parents[2] / "out/applications"
 IMAGES: dict[str, dict[str, Any]] = {
@@ -21,6 +22,28 @@ IMAGES: dict[str, dict[str, Any]] = {
     },
     "etcd": {"Cmd": ["etcd", "--data-dir", "/data"], "Volumes": {"/data": {}}},
 }
+_MEMBER = "etcd-{{.Task.Slot}}"
+_ETCD = {
+    "NAME": _MEMBER,
+    "INITIAL_CLUSTER": ",".join(f"etcd-{slot}=http://etcd-{slot}:2380" for slot in (1, 2, 3)),
+    "INITIAL_ADVERTISE_PEER_URLS": f"http://{_MEMBER}:2380",
+    "ADVERTISE_CLIENT_URLS": f"http://{_MEMBER}:2379",
+    "LISTEN_PEER_URLS": "http://0.0.0.0:2380",
+    "LISTEN_CLIENT_URLS": "http://0.0.0.0:2379",
+    "HEARTBEAT_INTERVAL": "500",
+    "ELECTION_TIMEOUT": "5000",
+}
+ETCD_OPTIONS = "--health-cmd 'etcdctl endpoint health' " + " ".join(
+    f"--env ETCD_{name}={value}" for name, value in _ETCD.items()
+)
+"""The options of a service `etcd` with three replicas. Its health check passes only with a quorum."""
+
+
+def write_layout(folder: Path, name: str) -> None:
+    """Write an image as an OCI layout, for `swarmnet image load`."""
+    layout, kind = Layout(folder), {"mediaType": "application/vnd.oci.image.layer.v1.tar"}
+    layers = (layout.blob((LAYERS / f"{each}.tar").read_bytes()) | kind for each in ("base", name))
+    layout.finish(*layers, config=IMAGES[name])
 
 
 def store(folder: Path, name: str) -> None:

@@ -9,7 +9,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from tests.applications.images import PostgresClient
+from tests.applications.images import ETCD_OPTIONS, PostgresClient
 from tests.applications.ledger import RECOVERY_S, WITNESSED_POSTGRES, Ledger, cli, witness_options
 from tests.e2e.labs import Swarm
 from tests.port_forwarding import forwarding
@@ -60,20 +60,7 @@ def test_psql_and_pg_dump_work_through_port_forward(swarm: Swarm, tmp_path: Path
 
 
 def test_etcd_members_find_each_other_before_they_are_healthy(swarm: Swarm) -> None:
-    own = "etcd-{{.Task.Slot}}"
-    settings = {
-        "NAME": own,
-        "INITIAL_CLUSTER": ",".join(f"etcd-{slot}=http://etcd-{slot}:2380" for slot in (1, 2, 3)),
-        "INITIAL_ADVERTISE_PEER_URLS": f"http://{own}:2380",
-        "ADVERTISE_CLIENT_URLS": f"http://{own}:2379",
-        "LISTEN_PEER_URLS": "http://0.0.0.0:2380",
-        "LISTEN_CLIENT_URLS": "http://0.0.0.0:2379",
-        "HEARTBEAT_INTERVAL": "500",
-        "ELECTION_TIMEOUT": "5000",
-    }
-    variables = " ".join(f"--env ETCD_{name}={value}" for name, value in settings.items())
-    check = "--health-cmd 'etcdctl endpoint health' --health-start-period 3m"  # passes only with a quorum
-    create(swarm, "etcd", f"--replicas 3 {check} {variables} etcd")
+    create(swarm, "etcd", f"--replicas 3 {ETCD_OPTIONS} --health-start-period 3m etcd")
     assert {task["Node"] for task in swarm.running_tasks("etcd")} == {"w1", "w2"}
     cli(swarm, "exec etcd.1 etcdctl put colour green")
     for slot in (2, 3):
