@@ -62,7 +62,7 @@ class World:
         snapshot, self.state = snapshot or self.state.freeze()(), new_state()
         self.state.restore(snapshot)
         self.statuses = Statuses(self.state)
-        slots = orchestrator.Orchestrator(self.statuses.is_unreported)
+        slots = orchestrator.Orchestrator(self.statuses.unreported)
         loops = scheduler.Scheduler(), slots, allocator.Allocator(), reaper.Reaper()
         self.plans = [each.plan for each in (self.statuses, *loops)]
 

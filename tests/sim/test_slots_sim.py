@@ -1,5 +1,6 @@
 """Slots under random outages, reboots, drains, updates and leader changes, with loops that commit late.
 
+Each of the orchestrator's incremental passes must decide as a new leader's full pass would.
 SLOT_SEEDS=N runs more seeds, and SEED=N one of them.
 """
 
@@ -14,8 +15,10 @@ from tests.sim.slot_world import RUNNING, VOLUME, World
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.store.objects import copy_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import stamp
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
 SEEDS = (
     [int(os.environ["SEED"])] if os.environ.get("SEED") else range(int(os.environ.get("SLOT_SEEDS", "12")))
@@ -36,6 +39,16 @@ PINNED = {"constraints": ["node.hostname==w1"]}
 """w1 is never drained, so only a reboot may interrupt its pinned tasks."""
 
 
+def decisions(transaction):
+    """Return a pass's changes in a fixed order, without the random ids of new tasks."""
+    changed = [
+        copy_of(each) for kind in (types.Task, types.Service) for each in transaction.put_objects(kind)
+    ]
+    for each in changed:
+        each.meta.id = each.meta.id if each.meta.version else ""
+    return sorted(changed, key=lambda each: each.SerializeToString(deterministic=True))
+
+
 class Run:
     def __init__(self, seed):
         self.rng = Random(seed)
@@ -43,6 +56,7 @@ class Run:
             local.network("net"),
             *(local.service(name, 2, **{"update": GOES_ON} | spec) for name, spec in CHANGING.items()),
             local.service("agent", 0, mode=types.SERVICE_MODE_GLOBAL, update=GOES_ON),
+            local.service("member", 0, mode=types.SERVICE_MODE_GLOBAL, update=GOES_ON, stateful=True),
             local.service("pinned", restart={"max_attempts": 1}, **PINNED),
             local.service(
                 "job",
@@ -70,7 +84,12 @@ class Run:
                 if task.host_fault and self.moves.get(task.slot, [""])[0] == task.meta.id:
                     self.homes[task.slot] = self.moves.pop(task.slot)[1]  # it wrote nothing on its node
             return
+        if is_orchestrator := isinstance(plan.__self__, Orchestrator):
+            world.now += 0.26  # an update polls for workers' first reports, which change no state
         plan(transaction := Transaction(world.state), world.now)
+        if is_orchestrator:
+            Orchestrator(world.statuses.unreported).plan(full := Transaction(world.state), world.now)
+            assert decisions(transaction) == decisions(full), "a full pass decides otherwise"
         self.proposed[plan] = transaction.command(stamp(world.now))
         for task in transaction.put_objects(types.Task):
             if task.spec.name == "sticky" and task.node_id and task.meta.id not in self.placed:
@@ -118,7 +137,7 @@ class Run:
     def operate(self):
         match self.rng.choice(["update", "update", "scale", "scale", "elect"]):
             case "update":
-                self.world.update(self.rng.choice([*CHANGING, "agent"]))
+                self.world.update(self.rng.choice([*CHANGING, "agent", "member"]))
             case "scale":
                 self.world.set_spec(self.rng.choice(list(CHANGING)), replicas=self.rng.choice([0, 1, 2, 2]))
             case "elect":
@@ -159,7 +178,9 @@ def test_slots_keep_their_promises_and_converge(seed):
     starts = Counter(task.spec.name for task in world.starts)
     assert (starts["pinned"], starts["job"]) == (1 + run.interrupted["pinned"], 1 + run.interrupted["job"])
     assert len({(task.slot, task.node_id) for task in world.starts if task.spec.name == "db"}) == 2
-    for name, slots in (dict.fromkeys(CHANGING, (1, 2)) | {"agent": (0, 0, 0), "pinned": (1,)}).items():
+    for name, slots in (
+        dict.fromkeys(CHANGING, (1, 2)) | {"agent": (0, 0, 0), "member": (0, 0, 0), "pinned": (1,)}
+    ).items():
         service = world.state.get(types.Service, f"svc-{name}")
         live = [task for task in world.tasks(name) if task.state <= RUNNING]
         assert {task.meta.id for task in live} == {task.meta.id for task in world.processes(name)}, name

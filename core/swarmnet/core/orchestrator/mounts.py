@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -88,9 +89,22 @@ def _is_local_volume(mount: types.Mount) -> bool:
     )
 
 
-def has_writable_mounts(spec: types.ServiceSpec) -> bool:
-    """Report whether a task can write to a volume or a host's directory. A tmpfs is private to its task."""
-    return any(not each.read_only and each.type != types.MOUNT_TYPE_TMPFS for each in spec.mounts)
+class DataUse(Enum):
+    """What a task does with data that outlives it."""
+
+    NONE = auto()
+    READS = auto()
+    """It needs a volume that only its node has."""
+    WRITES = auto()
+
+
+def data_use(spec: types.ServiceSpec, service: types.ServiceSpec | None = None) -> DataUse:
+    """Classify a task's spec. `service` is the current spec, because --stateful replaces no task."""
+    if (service or spec).stateful or any(
+        not e.read_only and e.type != types.MOUNT_TYPE_TMPFS for e in spec.mounts
+    ):
+        return DataUse.WRITES
+    return DataUse.READS if local_volumes(spec) else DataUse.NONE
 
 
 def user_labels(mount: types.Mount) -> list[str]:

@@ -6,9 +6,18 @@ from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import chain
+from typing import TypeAlias, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.attached import task_view
+
+K = TypeVar("K")
+SlotKey: TypeAlias = tuple[int, str]
+"""A replicated service's slot number and "", or 0 and a node id."""
+
+
+def slot_key(task: types.Task) -> SlotKey:
+    return task.slot, "" if task.slot else task.node_id
 
 
 def is_on_node(task: types.Task) -> bool:
@@ -48,9 +57,43 @@ class Load:
             self.nano_cpus += step * spec.reservations.nano_cpus
             self.memory_bytes += step * spec.reservations.memory_bytes
         for port in host_ports(task) if spec.HasField("endpoint") else ():
-            self.host_ports[port] = self.host_ports.get(port, 0) + step
-            if not self.host_ports[port]:
-                del self.host_ports[port]
+            _add(self.host_ports, port, step)
+
+
+class ServiceLoad:
+    """Where a service's tasks are, and the few of them that influence where the next one goes."""
+
+    __slots__ = ("by_node", "irregular", "running", "setbacks")
+
+    def __init__(self) -> None:
+        self.by_node: dict[str, int] = {}
+        self.running: dict[int, int] = {}
+        """The number of wanted, running tasks by slot number."""
+        self.irregular = 0
+        """The number of reachable tasks that start, stop, or run beside another of their slot."""
+        self.setbacks: dict[str, types.Task] = {}
+        """The tasks that count against their node, by id."""
+
+    def count(self, task: types.Task, step: int) -> None:
+        """Add a task (`step` 1) or remove it (`step` -1)."""
+        has_failed = task.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+        if step < 0:
+            self.setbacks.pop(task.meta.id, None)
+        elif has_failed or task.unkillable or task.eviction == types.EVICTION_FENCED:
+            self.setbacks[task.meta.id] = task
+        if not is_on_node(task):
+            return
+        _add(self.by_node, task.node_id, step)
+        if not task.unreachable:
+            slots = len(self.running)
+            if task.state == task.desired_state == types.TASK_STATE_RUNNING:
+                _add(self.running, task.slot, step)
+            self.irregular += step - (len(self.running) - slots)
+
+
+def _add(counts: dict[K, int], key: K, step: int) -> None:
+    if count := counts.pop(key, 0) + step:
+        counts[key] = count
 
 
 class TaskNames:
@@ -64,15 +107,18 @@ class TaskNames:
     def add(self, task: types.Task) -> None:
         id_ = task.meta.id
         insort(self._sorted.setdefault(id_[:1], []), id_)
-        self._slots.setdefault(_slot_key(task), []).append(id_)
+        self._slots.setdefault(slot_name(task), []).append(id_)
 
     def remove(self, task: types.Task) -> None:
-        id_, slot = task.meta.id, _slot_key(task)
+        id_, slot = task.meta.id, slot_name(task)
         ids = self._sorted[id_[:1]]
         del ids[bisect_left(ids, id_)]
         self._slots[slot].remove(id_)
         if not self._slots[slot]:
             del self._slots[slot]
+
+    def slots(self) -> Iterable[str]:
+        return self._slots.keys()
 
     def with_prefix(self, prefix: str) -> list[str]:
         """Return the ids that start with a non-empty prefix."""
@@ -84,7 +130,7 @@ class TaskNames:
         return self._slots.get(f"{service_id}.{slot}", [])
 
 
-def _slot_key(task: types.Task) -> str:
+def slot_name(task: types.Task) -> str:
     return f"{task.service_id}.{task.slot or task.node_id}"
 
 
@@ -97,6 +143,7 @@ class Placement:
         self._ended: dict[str, dict[str, None]] = defaultdict(dict)
         self._services: dict[str, dict[str, types.Task]] = defaultdict(dict)
         self._unplaced: dict[str, dict[str, types.Task]] = {}
+        self._service_loads: dict[str, ServiceLoad] = defaultdict(ServiceLoad)
         self.names = TaskNames()
 
     def replace(self, old: types.Task | None, new: types.Task | None) -> None:
@@ -129,8 +176,11 @@ class Placement:
         self.replace(None if old is None else self.tasks_of("").get(old.meta.id), task_view(new))
 
     def _replace_of_service(self, old: types.Task | None, new: types.Task | None) -> None:
+        if old is not None:
+            self._service_loads[old.service_id].count(old, -1)
         if new is not None:
             service_id = new.service_id
+            self._service_loads[service_id].count(new, 1)
             self._services[service_id][new.meta.id] = new
             if new.state < types.TASK_STATE_ASSIGNED:
                 self._unplaced.setdefault(service_id, {})[new.meta.id] = new
@@ -138,7 +188,7 @@ class Placement:
         elif old is not None:
             del self._services[old.service_id][old.meta.id]
             if not self._services[old.service_id]:
-                del self._services[old.service_id]
+                del self._services[old.service_id], self._service_loads[old.service_id]
         if old is not None and old.state < types.TASK_STATE_ASSIGNED:
             waiting = self._unplaced[old.service_id]
             del waiting[old.meta.id]
@@ -163,8 +213,19 @@ class Placement:
 
     def in_slot(self, task: types.Task) -> list[types.Task]:
         """Return the stored tasks of a task's slot, oldest first."""
-        tasks = self.tasks_of(task.service_id)
-        return [tasks[id_] for id_ in self.names.in_slot(task.service_id, str(task.slot or task.node_id))]
+        return self.tasks_in(task.service_id, slot_key(task))
+
+    def tasks_in(self, service_id: str, slot: SlotKey) -> list[types.Task]:
+        return self.named_slot(f"{service_id}.{slot[0] or slot[1]}")
+
+    def named_slot(self, name: str) -> list[types.Task]:
+        """Return the tasks of the slot with this `slot_name`, oldest first."""
+        service_id, _, slot = name.rpartition(".")
+        tasks = self.tasks_of(service_id)
+        return [tasks[id_] for id_ in self.names.in_slot(service_id, slot)]
+
+    def service_load(self, service_id: str) -> ServiceLoad:
+        return self._service_loads.get(service_id) or ServiceLoad()
 
     def services(self) -> Iterable[str]:
         """Return the ids of the services that have tasks, including services that were removed."""

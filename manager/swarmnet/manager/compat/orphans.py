@@ -10,7 +10,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_6, supported_version
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
-from swarmnet.core.orchestrator.mounts import has_writable_mounts
+from swarmnet.core.orchestrator.mounts import DataUse, data_use
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.nodes import is_lost
 from swarmnet.core.orchestrator.tasks import is_placed
@@ -22,7 +22,7 @@ _MARGIN_S: Final = 5.0
 
 def orphan_wait_s(transaction: Transaction, task: types.Task, now: float) -> float:
     """Return how long an orphan of a pending task's slot may still run on an old worker that has returned."""
-    if not task.spec.mounts or not has_writable_mounts(task.spec):
+    if not task.spec.mounts or data_use(task.spec) is not DataUse.WRITES:
         return 0.0
     wait_s = 0.0
     last_on = {

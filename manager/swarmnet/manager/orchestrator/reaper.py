@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import TASK_HISTORY
-from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.placement import Placement, slot_name
 from swarmnet.core.orchestrator.references import References
 from swarmnet.core.orchestrator.task_table import as_task_change, remove_task
 from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
@@ -21,22 +20,22 @@ KINDS = (types.Cluster, types.Task, types.Service, types.NetworkEndpoint)
 
 
 class Reaper:
-    """The reaper's control loop, with one queue of service ids and one of credential ids."""
+    """The reaper's control loop, with one queue of slot names and one of credential ids."""
 
     def __init__(self) -> None:
-        self._services = WorkQueue(*KINDS, concerned=_changed_services, everything=_all_services)
+        self._slots = WorkQueue(*KINDS, concerned=_changed_slots, everything=_all_slots)
         self._credentials = WorkQueue(types.Service, concerned=_previous_credentials, everything=_all_data)
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
-        self._services.begin(transaction, now)
+        self._slots.begin(transaction, now)
         batch = Batch()
-        for service_id in islice(self._services, SERVICES_AT_ONCE):
-            reapable = list(islice(_reapable_tasks(transaction, service_id), BATCH))
+        for slot in islice(self._slots, SERVICES_AT_ONCE):
+            reapable = list(islice(_reapable_tasks(transaction, slot), BATCH))
             for task in reapable:
                 remove_task(transaction, task)
                 batch.add(task.meta)
             if not reapable:
-                self._services.settle(service_id)
+                self._slots.settle(slot)
             if batch.full:
                 break
         self._credentials.begin(transaction, now)
@@ -48,23 +47,23 @@ class Reaper:
                 batch.add(data.meta)
             else:
                 self._credentials.settle(id_)
-        return soonest(self._services.rest(), self._credentials.rest())
+        return soonest(self._slots.rest(), self._credentials.rest())
 
 
-def _changed_services(change: Event, _: Transaction) -> Iterable[str] | None:
+def _changed_slots(change: Event, transaction: Transaction) -> Iterable[str] | None:
     change = as_task_change(change)
     match change.old, change.new:
         case types.Cluster() as old, types.Cluster() as new:
             return () if _history_limit(old) == _history_limit(new) else None
         case types.Task(), types.Task() as task:  # an update; creating a task makes nothing reapable
-            return (task.service_id,)
-        case _, types.Service() as service:
-            return (service.meta.id,)
+            return (slot_name(task),)
+        case types.Service() as was, types.Service() as service if was.spec.restart != service.spec.restart:
+            return map(slot_name, transaction.get_index(Placement).tasks_of(service.meta.id).values())
     return ()
 
 
-def _all_services(transaction: Transaction) -> Iterable[str]:
-    return transaction.get_index(Placement).services()
+def _all_slots(transaction: Transaction) -> Iterable[str]:
+    return transaction.get_index(Placement).names.slots()
 
 
 def _previous_credentials(change: Event, _: Transaction) -> Iterable[str]:
@@ -85,11 +84,12 @@ def _history_limit(cluster: types.Cluster) -> int:
     return cluster.task_history if cluster.HasField("task_history") else TASK_HISTORY
 
 
-def _reapable_tasks(transaction: Transaction, service_id: str) -> Iterator[types.Task]:
-    service = transaction.peek(types.Service, service_id)
+def _reapable_tasks(transaction: Transaction, slot: str) -> Iterator[types.Task]:
+    tasks = transaction.get_index(Placement).named_slot(slot)
+    service = transaction.peek(types.Service, tasks[0].service_id) if tasks else None
     attempts = service.spec.restart.max_attempts if service is not None else 0
     needed = max(_history_limit(transaction.cluster()), attempts, 1)
-    return _reapable(transaction.get_index(Placement).tasks_of(service_id).values(), needed)
+    return _reapable(tasks, needed)
 
 
 def _unused_credentials(transaction: Transaction, id_: str) -> store.SecretData | None:
@@ -102,15 +102,14 @@ def _unused_credentials(transaction: Transaction, id_: str) -> store.SecretData 
 
 
 def _reapable(tasks: Iterable[types.Task], needed: int) -> Iterator[types.Task]:
-    """Yield the tasks of a service that can be deleted: those marked for removal that are not running, and
-    each slot's history beyond its newest `needed` tasks.
+    """Yield the tasks of a slot that can be deleted: those marked for removal that are not running, and
+    its history beyond its newest `needed` tasks.
     """
-    history: dict[tuple[int, str], list[types.Task]] = defaultdict(list)
+    history = []
     for task in tasks:
         if task.desired_state == types.TASK_STATE_REMOVE:
             if is_ended(task) or task.state < types.TASK_STATE_ASSIGNED:
                 yield task
         elif is_ended(task) and not is_wanted(task):
-            history[task.slot, "" if task.slot else task.node_id].append(task)
-    for ended in history.values():
-        yield from ended[: max(0, len(ended) - needed)]
+            history.append(task)
+    yield from history[:-needed]

@@ -44,7 +44,7 @@ class Usage:
             return lambda node_id: of(found) if (found := placement.load_of(node_id)) is not None else none()
 
         def of_service(service_id: str) -> Counter[str]:
-            return Counter(t.node_id for t in placement.tasks_of(service_id).values() if is_on_node(t))
+            return Counter(placement.service_load(service_id).by_node)
 
         self.tasks = _LazyDict(lambda node_id: len(placement.tasks_on(node_id)))
         self.nano_cpus = _LazyDict(load(lambda each: each.nano_cpus, int))
@@ -64,7 +64,7 @@ class Usage:
     def failures(self, service_id: str, version: int) -> Counter[str]:
         """Count the recent failures of one spec version of a service, by node id."""
         if (failures := self._failures.get((service_id, version))) is None:
-            tasks = self._placement.tasks_of(service_id).values()
+            tasks = self._placement.service_load(service_id).setbacks.values()
             failures = Counter(
                 t.node_id
                 for t in tasks
@@ -81,7 +81,11 @@ class Usage:
 
         A node that has changed since is tried again, because the change may be the end of its condition.
         """
-        tasks = [t for t in self._placement.tasks_of(service_id).values() if t.host_fault or t.unkillable]
+        tasks = [
+            t
+            for t in self._placement.service_load(service_id).setbacks.values()
+            if t.host_fault or t.unkillable
+        ]
         changed_at = {each.meta.id: seconds(each.meta.updated_at) for each in nodes} if tasks else {}
         return {
             t.node_id
@@ -92,7 +96,7 @@ class Usage:
 
     def recently_fenced(self, service_id: str) -> set[str]:
         """Return the nodes that the service just left for lack of a key. Rotations no longer list them."""
-        tasks = self._placement.tasks_of(service_id).values()
+        tasks = self._placement.service_load(service_id).setbacks.values()
         return {t.node_id for t in tasks if t.eviction == types.EVICTION_FENCED and self._is_recent(t)}
 
     def _is_recent(self, task: types.Task) -> bool:

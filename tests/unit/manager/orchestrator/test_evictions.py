@@ -132,7 +132,10 @@ def test_drain_waits_for_a_slow_health_check():
 
 @pytest.mark.parametrize(
     "spec",
-    [{"constraints": ["node.hostname==w1"]}, {"stateful": True, "mounts": [{"source": "v{{.Task.Slot}}"}]}],
+    [
+        {"constraints": ["node.hostname==w1"]},
+        {"stateful": True, "parallelism": 0, "mounts": [{"source": "v{{.Task.Slot}}"}]},
+    ],
 )
 def test_drain_does_not_wait_if_no_node_could_take_over(spec):
     drain(world := on_w1(3, **spec))

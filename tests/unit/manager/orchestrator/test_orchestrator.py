@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 
 import pytest
 from tests.unit import local_raft as local
@@ -309,18 +308,17 @@ class PassRecorder:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.seen: list[str] = []
-        monkeypatch.setattr(orchestrator, "_Pass", self._begin)
+        reconcile = orchestrator._Pass.reconcile
 
-    def _begin(self, transaction: Transaction, now: float, service_ids: Sequence[str], *rest) -> object:
-        self.seen += service_ids
-        return _PASS(transaction, now, service_ids, *rest)
+        def record(work, service_id, roster):
+            self.seen.append(service_id)
+            return reconcile(work, service_id, roster)
+
+        monkeypatch.setattr(orchestrator._Pass, "reconcile", record)
 
     def take(self) -> set[str]:
         seen, self.seen = set(self.seen), []
         return seen
-
-
-_PASS = orchestrator._Pass
 
 
 def test_pass_examines_only_affected_services(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -348,7 +346,7 @@ def test_pass_examines_only_affected_services(monkeypatch: pytest.MonkeyPatch) -
         state, types.Node, task.node_id, lambda node: setattr(node, "availability", types.AVAILABILITY_DRAIN)
     )
     local.commit(state, lambda t: plans[0](t, local.NOW))
-    assert recorder.take() == here | {"svc-pinned", "svc-everywhere"}
+    assert recorder.take() == here | {"svc-everywhere"}
 
 
 def test_many_changes_are_processed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:

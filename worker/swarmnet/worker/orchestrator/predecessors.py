@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.mounts import has_writable_mounts
+from swarmnet.core.orchestrator.mounts import DataUse, data_use
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Claim:
 
 def keeps_data(task: types.Task) -> bool:
     """Report whether a second copy of a service's task could damage data."""
-    return bool(task.service_id) and (task.spec.stateful or has_writable_mounts(task.spec))
+    return bool(task.service_id) and data_use(task.spec) is DataUse.WRITES
 
 
 class Occupants:

@@ -10,11 +10,14 @@ policy allows no more restarts, the next slot starts, and the job stays incomple
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from itertools import islice
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import max_concurrent
+from swarmnet.core.orchestrator.placement import SlotKey
 from swarmnet.core.orchestrator.restarts import may_restart
+from swarmnet.core.orchestrator.slots.census import Census, Mark, Marks
 from swarmnet.core.orchestrator.slots.nodes import may_keep
 from swarmnet.core.orchestrator.slots.updates import Slot
 from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
@@ -27,21 +30,21 @@ def begin(service: types.Service, now: float) -> None:
     service.run_at.CopyFrom(stamp(now))
 
 
-def due(service: types.Service, slots: Sequence[Slot]) -> list[Slot]:
-    """Return the job's slots that should have a task now, within its concurrency limit."""
-    active, free = [], []
-    for slot in slots:
-        run = [task for task in slot.tasks if task.spec_version == service.spec_version]
-        if completed(service, run):
-            continue
-        wanted = [task for task in run if is_wanted(task)]
-        if not wanted:
-            free.append(slot)
-        elif any(not is_ended(task) or may_restart(task, run, service.spec.restart) for task in wanted):
-            active.append(slot)
-    if service.spec.mode == types.SERVICE_MODE_REPLICATED_JOB:
-        free = free[: max(0, max_concurrent(service.spec) - len(active))]
-    return active + free
+def classify(service: types.Service, slot: Slot) -> Marks:
+    run = [task for task in slot.tasks if task.spec_version == service.spec_version]
+    if completed(service, run):
+        return {}
+    if not (wanted := list(filter(is_wanted, run))):
+        return {Mark.JOB_WAITING: 0}
+    goes_on = any(not is_ended(task) or may_restart(task, run, service.spec.restart) for task in wanted)
+    return {Mark.JOB_RUNNING: 0} if goes_on else {}
+
+
+def due(service: types.Service, census: Census) -> list[SlotKey]:
+    """Return the job's slots that should start now, within its concurrency limit."""
+    is_limited = service.spec.mode == types.SERVICE_MODE_REPLICATED_JOB
+    free = max(0, max_concurrent(service.spec) - census.count(Mark.JOB_RUNNING)) if is_limited else None
+    return list(islice(census.slots(Mark.JOB_WAITING), free))
 
 
 def is_unfinished(task: types.Task, node: types.Node | None) -> bool:

@@ -7,11 +7,10 @@ the freed capacity lets the remaining slots update start-first in turn.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.tasks import is_wanted
 
 
@@ -21,17 +20,16 @@ def starts_first(task: types.Task) -> bool:
 
 
 class Predecessors:
-    """The assigned tasks of one service, by slot."""
+    """Chooses the old tasks that make room, in slots to which the budget has already given their turn."""
 
-    def __init__(self, tasks: Sequence[types.Task]) -> None:
-        self._by_slot: defaultdict[int | str, list[types.Task]] = defaultdict(list)
-        waited_for = {task.after for task in tasks}
-        self._busy = False
+    def __init__(self, placement: Placement, service_id: str, *, has_placed: bool) -> None:
+        self._placement = placement
+        tasks, waiting = placement.tasks_of(service_id), placement.unplaced_of(service_id).values()
+        awaited = (tasks[each.after] for each in waiting if each.after in tasks)
+        self._busy = (
+            has_placed or placement.service_load(service_id).irregular > 0 or any(map(_holds_room, awaited))
+        )
         """True if one of the tasks is starting or about to stop."""
-        for task in (each for each in tasks if is_on_node(each) and not each.unreachable):
-            in_slot = self._by_slot[_slot_key(task)]
-            self._busy |= bool(in_slot) or not _runs(task) or task.meta.id in waited_for
-            in_slot.append(task)
 
     def find_blocker(self, task: types.Task, would_fit: Callable[[types.Task], bool]) -> types.Task | None:
         """Return the task in the same slot that must stop to make room for `task`, or None.
@@ -40,16 +38,11 @@ class Predecessors:
         """
         if task.slot and self._busy:
             return None
-        in_slot = filter(is_wanted, self._by_slot.get(_slot_key(task), ()))
+        in_slot = (each for each in self._placement.in_slot(task) if is_wanted(each) and _holds_room(each))
         before = next(filter(would_fit, in_slot), None)
         self._busy |= before is not None
         return before
 
 
-def _runs(task: types.Task) -> bool:
-    return is_wanted(task) and task.state == types.TASK_STATE_RUNNING
-
-
-def _slot_key(task: types.Task) -> int | str:
-    """Return the task's slot number, or its node id for a global service."""
-    return task.slot or task.node_id
+def _holds_room(task: types.Task) -> bool:
+    return is_on_node(task) and not task.unreachable

@@ -1,0 +1,147 @@
+"""Drains and updates keep a stateful service's quorum, and a drain stops stateful tasks last."""
+
+from __future__ import annotations
+
+import pytest
+from tests.sim.slot_world import RUNNING, VOLUME, World
+from tests.unit import local_raft as local
+
+from swarmnet.api.v1 import types_pb2 as types
+
+DRAIN, ACTIVE = types.AVAILABILITY_DRAIN, types.AVAILABILITY_ACTIVE
+both_modes = pytest.mark.parametrize("is_global", [False, True])
+
+
+def members(is_global=False, parallelism=1, workers=3):
+    mode = {"mode": types.SERVICE_MODE_GLOBAL} if is_global else {}
+    spec = {
+        "stateful": True,
+        "mounts": [{"source": "v{{.Task.Slot}}"}],
+        "update": {"parallelism": parallelism},
+    }
+    return World(local.service("kv", 0 if is_global else 3, **spec, **mode), workers=workers)
+
+
+def drain(world, *names):
+    for name in names:
+        world.set_node(name, availability=DRAIN)
+    world.settle()
+
+
+def waits(world, name="kv"):
+    return [e.eviction_wait for e in world.tasks(name) if e.desired_state == RUNNING and e.eviction_wait]
+
+
+def pass_time(world, seconds):
+    for _ in range(seconds):
+        world.settle(waits=False)
+        world.now += 1
+
+
+@both_modes
+@pytest.mark.parametrize("lose", [drain, World.mark_down])
+def test_drain_waits_until_the_absent_member_is_back(is_global, lose):
+    lose(world := members(is_global), "w1")
+    drain(world, "w2")
+    world.now += 86400
+    world.elect()
+    world.settle()
+    assert "w2" in world.running_on("kv")
+    assert waits(world) == [f"{'kv on w1' if is_global else 'kv.1'} is down, and --update-parallelism is 1"]
+    world.reconnect("w1")
+    drain(world)
+    world.set_node("w1", availability=ACTIVE)
+    world.settle()
+    assert (world.running_on("kv"), waits(world)) == (["w1", "w3"], [])
+
+
+@both_modes
+@pytest.mark.parametrize(("parallelism", "left"), [(1, 2), (2, 1), (0, 0)])
+def test_simultaneous_drains_share_the_budget(is_global, parallelism, left):
+    drain(world := members(is_global, parallelism), "w1", "w2", "w3")
+    assert len(world.running_on("kv")) == len(waits(world)) == left
+
+
+def test_members_on_one_host_count_as_each_others_siblings():
+    drain(world := members(workers=1), "w1")
+    assert len(world.running_on("kv")) == 2
+
+
+@both_modes
+@pytest.mark.parametrize(
+    ("end", "left"),
+    [
+        (lambda world: world.set_node("w2", drained_by_force=True), ["w3"]),
+        (lambda world: world.announce("w2", types.DEPARTURE_SHUTDOWN), ["w3"]),
+        (lambda world: world.set_node("w2", availability=ACTIVE), ["w2", "w3"]),
+    ],
+    ids=["force", "shutdown", "activation"],
+)
+def test_operator_ends_the_wait(is_global, end, left):
+    drain(world := members(is_global), "w1", "w2")
+    end(world)
+    world.settle()
+    assert (world.running_on("kv"), waits(world), len(world.starts)) == (left, [], 3)
+
+
+@both_modes
+def test_held_member_survives_its_nodes_silence(is_global):
+    drain(world := members(is_global), "w1", "w2")
+    for change in world.mark_down, world.reconnect:
+        change("w2")
+        world.settle()
+    assert world.running_on("kv") == ["w2", "w3"]
+
+
+@both_modes
+@pytest.mark.parametrize("lose", [drain, World.mark_down])
+def test_update_stops_no_member_while_another_is_down(is_global, lose):
+    lose(world := members(is_global), "w3")
+    world.settle()
+    world.update("kv")
+    world.settle()
+    assert world.processes("kv")[:2] == world.starts[:2]
+    world.reconnect("w3")
+    world.set_node("w3", availability=ACTIVE)
+    world.settle()
+    assert [each.spec_version for each in world.processes("kv")] == [2] * 3
+
+
+def database_and_client(**client):
+    world = World(
+        local.service("db", stateful=True, mounts=VOLUME), local.service("app", 2, **client), workers=2
+    )
+    (home,) = world.running_on("db")
+    world.now += 100
+    world.set_node(home, availability=DRAIN)
+    return world, world.hosts["w2" if home == "w1" else "w1"]
+
+
+def test_database_stops_once_its_client_runs_elsewhere():
+    world, other = database_and_client()
+    other.starts_as = types.TASK_STATE_PREPARING
+    pass_time(world, 100)
+    assert waits(world, "db") == ["service app is still starting on another node"]
+    other.starts_as = RUNNING
+    pass_time(world, 4)
+    assert world.running_on("db")
+    pass_time(world, 3)
+    assert not world.running_on("db")
+
+
+@pytest.mark.parametrize(
+    ("state", "limit_s"), [(types.TASK_STATE_FAILED, 30), (types.TASK_STATE_PREPARING, 300)]
+)
+def test_client_that_never_starts_delays_the_database_only_for_a_while(state, limit_s):
+    world, other = database_and_client()
+    other.starts_as = state
+    pass_time(world, limit_s - 1)
+    assert world.running_on("db")
+    pass_time(world, 3)
+    assert not world.running_on("db")
+
+
+def test_database_does_not_wait_for_a_client_that_fits_nowhere():
+    world, _ = database_and_client(max_replicas_per_node=1)
+    world.settle(waits=False)
+    assert not world.running_on("db")
