@@ -8,6 +8,7 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.slots import updates
+from swarmnet.manager.orchestrator import orchestrator
 
 STOP_FIRST, START_FIRST = types.UPDATE_ORDER_STOP_FIRST, types.UPDATE_ORDER_START_FIRST
 
@@ -98,6 +99,15 @@ def test_last_task_stays_even_if_it_has_just_started(cause):
     cause(world)
     assert watch(world, 20) == (1, 2)
     assert world.running_on("app") == ["w2", "w2"]
+
+
+@pytest.mark.parametrize("cause", [drain, constrain])
+def test_pace_holds_if_a_service_takes_many_passes(cause, monkeypatch):
+    monkeypatch.setattr(orchestrator, "_MAX_EXAMINED", 2)
+    monkeypatch.setattr(orchestrator, "_MAX_CHANGED", 2)
+    cause(world := on_w1(7, parallelism=3))
+    assert watch(world, 15, elects=True) == (4, 7)
+    assert world.running_on("app") == ["w2"] * 7
 
 
 def test_drain_after_a_rollback_follows_the_update_order():

@@ -108,13 +108,16 @@ def test_update_stops_no_member_while_another_is_down(is_global, lose):
 
 
 def database_and_client(**client):
-    world = World(
-        local.service("db", stateful=True, mounts=VOLUME), local.service("app", 2, **client), workers=2
-    )
-    (home,) = world.running_on("db")
+    """Start to drain w1, which runs both. Return the world and the other host."""
+    world = World(local.service("db", stateful=True, mounts=VOLUME), workers=2)
+    world.set_node("w2", availability=types.AVAILABILITY_PAUSE)
+    local.put(world.state, local.service("app", restart={"delay": {"seconds": 10}}, **client))
+    world.settle()
+    assert world.running_on("db") == world.running_on("app") == ["w1"]
     world.now += 100
-    world.set_node(home, availability=DRAIN)
-    return world, world.hosts["w2" if home == "w1" else "w1"]
+    world.set_node("w2", availability=ACTIVE)
+    world.set_node("w1", availability=DRAIN)
+    return world, world.hosts["w2"]
 
 
 def test_database_stops_once_its_client_runs_elsewhere():
@@ -142,6 +145,6 @@ def test_client_that_never_starts_delays_the_database_only_for_a_while(state, li
 
 
 def test_database_does_not_wait_for_a_client_that_fits_nowhere():
-    world, _ = database_and_client(max_replicas_per_node=1)
+    world, _ = database_and_client(constraints=["node.hostname==w1"])
     world.settle(waits=False)
     assert not world.running_on("db")

@@ -5,12 +5,9 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Mapping
 from enum import IntEnum, auto
-from operator import itemgetter
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 from swarmnet.core.orchestrator.placement import SlotKey
-
-_VALUE: Final = itemgetter(0)
 
 
 class Mark(IntEnum):
@@ -84,7 +81,7 @@ class Census:
         return len(self._classes.get(mark, ()))
 
     def total(self, mark: Mark) -> float:
-        return sum(map(_VALUE, self._classes.get(mark, ())))
+        return sum(value for value, _ in self._classes.get(mark, ()))
 
     def highest(self, mark: Mark) -> float:
         return self._classes[mark][-1][0] if mark in self._classes else 0.0
