@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import platform
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -176,7 +177,6 @@ def _pick(manifests: list[dict[str, Any]]) -> dict[str, Any]:
 def document(layout: Path, digest: str, kind: documents.Kind) -> Any:
     """Read and parse a JSON blob. Raise ValueError unless it is a document of this kind."""
     with open_blob(layout, digest) as file:
-        raw = file.read(_MAX_DOCUMENT_BYTES + 1)
-    if len(raw) > _MAX_DOCUMENT_BYTES:
-        raise ValueError(f"JSON blob {digest} is larger than {_MAX_DOCUMENT_BYTES >> 20} MiB")
-    return kind.parse(raw)
+        if (size := os.fstat(file.fileno()).st_size) > _MAX_DOCUMENT_BYTES:
+            raise ValueError(f"JSON blob {digest} is larger than {_MAX_DOCUMENT_BYTES >> 20} MiB")
+        return kind.parse(file.read(size))
