@@ -55,6 +55,25 @@ def test_terminal_gets_escaped_control_characters(
     assert written.getvalue().decode() == f"web.1    | {shown}\n"
 
 
+def test_consecutive_lines_of_a_stream_are_written_together(
+    printer: Printer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writes = []
+    monkeypatch.setattr("click.echo", lambda data, err, nl: writes.append((err, data)))
+    printer.print(
+        types.LogLine(task_id="t", data=b"a"),
+        types.LogLine(task_id="t", data=b"b"),
+        types.LogLine(task_id="t", data=b"d", continued=True),
+        types.LogLine(task_id="t", data=b"c", error=True),
+    )
+    printer.flush_partial()
+    assert writes == [
+        (False, b"web.1    | a\nweb.1    | b\n"),
+        (True, b"web.1    | c\n"),
+        (False, b"web.1    | d\n"),
+    ]
+
+
 def test_unterminated_colour_sequence_is_not_buffered_forever() -> None:
     show = _output_writer(Terminal(written := io.BytesIO(), encoding="utf-8"), raw=False)
     show(b"\x1b[" + b"0" * 1000)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import groupby
 from typing import Final
 
 import click
@@ -103,11 +104,10 @@ def _show(source: TaskSource, request: control_pb2.ServiceLogsRequest, printer: 
         for piece in source.logs(request):
             for warning in piece.warnings:
                 echo(f"Warning: {warning}", err=True)
-            for line in piece.lines:
-                printer.print(line)
-                request.since.FromNanoseconds(line.at.ToNanoseconds() + 1)
+            if piece.lines:
+                printer.print(*piece.lines)
+                request.since.FromNanoseconds(piece.lines[-1].at.ToNanoseconds() + 1)
                 request.ClearField("tail")
-            sys.stdout.flush()
     except (Unavailable, OutcomeUnknown) as error:
         return error
     return None
@@ -122,27 +122,35 @@ class Printer:
         self._labels: Mapping[str, str] = {}
         self._partial: dict[tuple[str, bool], bytearray] = {}
 
-    def print(self, line: types.LogLine) -> None:
-        """Print a line to the stream that the task wrote it to, once all of its fragments have arrived."""
-        buffered = self._partial.setdefault((line.task_id, line.error), bytearray())
-        buffered += line.data
-        if not line.continued or len(buffered) >= _MAX_LINE_BYTES:
-            del self._partial[line.task_id, line.error]
-            self._show(line, bytes(buffered))
+    def print(self, *lines: types.LogLine) -> None:
+        """Print each line to the stream that the task wrote it to, once all of its fragments have arrived."""
+        # Fetching names can fail. It comes first, so that a retry neither repeats nor loses a line.
+        tasks = dict.fromkeys(line.task_id for line in lines)
+        heads = {each: b"" if self._raw else self._head(each).encode() for each in tasks}
+        for error, run in groupby(lines, lambda line: line.error):
+            # Control characters are escaped only on a terminal.
+            escape = not self._raw and (sys.stderr if error else sys.stdout).isatty()
+            output: list[bytes] = []
+            for line, data in self._join_fragments(run):
+                if self._timestamps:
+                    output.append(f"{line.at.ToJsonString()} ".encode())
+                output += heads[line.task_id], sanitize_line(data) if escape else data, b"\n"
+            click.echo(b"".join(output), err=error, nl=False)
 
     def flush_partial(self) -> None:
         """Print the buffered lines that lack a final newline."""
-        for (task_id, error), buffered in self._partial.items():
-            self._show(types.LogLine(task_id=task_id, error=error), bytes(buffered))
+        self.print(*(types.LogLine(task_id=task_id, error=error) for task_id, error in self._partial))
 
-    def _show(self, line: types.LogLine, data: bytes) -> None:
-        """Print a complete line. Control characters are escaped only on a terminal."""
-        head = f"{line.at.ToJsonString()} " if self._timestamps else ""
-        if not self._raw:
-            head += self._head(line.task_id)
-            if (sys.stderr if line.error else sys.stdout).isatty():
-                data = sanitize_line(data)
-        click.echo(head.encode() + data, err=line.error)
+    def _join_fragments(self, lines: Iterable[types.LogLine]) -> Iterator[tuple[types.LogLine, bytes]]:
+        """Yield the last fragment and the whole data of each complete line, and buffer the rest."""
+        for line in lines:
+            if not (self._partial or line.continued):
+                yield line, line.data
+                continue
+            buffered = self._partial.setdefault((line.task_id, line.error), bytearray())
+            buffered += line.data
+            if not line.continued or len(buffered) >= _MAX_LINE_BYTES:
+                yield line, bytes(self._partial.pop((line.task_id, line.error)))
 
     def _head(self, task_id: str) -> str:
         return f"{plain(self._label(task_id))}    | "
