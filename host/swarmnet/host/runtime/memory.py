@@ -35,6 +35,11 @@ def wiping_environment(environment: Mapping[str, str]) -> dict[str, str] | None:
     return {**environment, **_WIPING}
 
 
+def without_wiping(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return `environment` for a subprocess that sees no key or credential, and so need not wipe memory."""
+    return {name: value for name, value in environment.items() if name not in _WIPING}
+
+
 def keep_heap_small() -> None:
     """Limit glibc to one malloc arena with fixed thresholds. Call this before starting threads.
 

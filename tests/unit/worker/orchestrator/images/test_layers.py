@@ -58,6 +58,18 @@ def test_links_are_followed_inside_the_root(root: Path) -> None:
     assert (root / "usr/lib/c.so").read_bytes() == b"so"
 
 
+def test_files_follow_a_link_that_changes_between_them(root: Path) -> None:
+    layer = [link("to", "a"), file("to/1"), file("to/2"), link("to", "b"), file("to/3")]
+    assert apply(root, layer) == ["a/1", "a/2", "b/3"]
+
+
+def test_holes_of_a_sparse_file_are_filled(root: Path) -> None:
+    sparse = file("a", b"xy")
+    sparse[0].pax_headers = {"GNU.sparse.map": "1,1,3,1", "GNU.sparse.size": "5"}
+    assert apply(root, [sparse, file("b")]) == ["a", "b"]
+    assert (root / "a").read_bytes() == b"\0x\0y\0"
+
+
 def test_times_modes_and_capabilities_are_preserved(root: Path) -> None:
     capabilities = b"\x01\x00\x00\x02\x00\x04\x00\x00" + bytes(
         12
@@ -90,10 +102,12 @@ def _escapes(outside: Path) -> list[Layer]:
         [link("out", str(outside.parent)), file(f"out/.wh.{outside.name}")],
         [link("out", str(outside.parent)), file("out/.wh..wh..opq")],
         [folder("a"), folder(f"a/{outside.name}"), file(".wh.a"), link("a", str(outside.parent))],
+        [file("a/first"), link("a", str(outside.parent)), file(f"a/{outside.name}")],
+        [link("out", str(outside)), file("first"), file("out")],
     ]
 
 
-@pytest.mark.parametrize("case", range(11))
+@pytest.mark.parametrize("case", range(13))
 def test_layer_cannot_escape_its_root(root: Path, tmp_path: Path, case: int) -> None:
     outside = tmp_path / "outside"
     outside.write_bytes(b"safe")

@@ -36,7 +36,7 @@ def detected(blob: BinaryIO) -> IO[bytes]:
     """
     kind = kind_of(blob.read(4))
     blob.seek(0)
-    stream = io.BufferedReader(cast("io.RawIOBase", decompressed(blob, kind)))
+    stream = io.BufferedReader(cast("io.RawIOBase", decompressed(blob, kind)), 64 << 10)
     if stream.peek(1):
         return stream
     stream.close()

@@ -11,14 +11,15 @@ the process exits with 1 and writes the reason to stderr.
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
-import io
 import json
 import os
 import posixpath
 import shutil
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, BinaryIO, Final, NoReturn, cast
 
@@ -50,13 +51,13 @@ class Archive:
 
     def read(self, stream: IO[bytes]) -> None:
         """Store every file of a tar stream as a blob. Raise tar_streams.DAMAGED, ValueError or OSError."""
-        for count, (archive, entry) in enumerate(tar_streams.read_entries(stream)):
+        for count, (entry, content) in enumerate(tar_streams.read_entries(stream)):
             if count == _MAX_FILES:
                 raise ValueError(f"not an image archive: it has more than {_MAX_FILES} files")
             name = posixpath.normpath(entry.name).lstrip("/")
             if entry.isfile():
                 self._quota.take(entry.size)
-                self._digests[name] = self.add(cast("IO[bytes]", archive.extractfile(entry)))
+                self._digests[name] = self.add(content)
             elif entry.issym():
                 self._links[name] = posixpath.normpath(
                     posixpath.join(posixpath.dirname(name), entry.linkname)
@@ -68,12 +69,12 @@ class Archive:
             if (after := after + len(chunk)) > _MAX_TRAILING_BYTES:
                 raise ValueError("unexpected data after the end of the archive")
 
-    def add(self, content: IO[bytes]) -> str:
+    def add(self, content: Iterable[bytes]) -> str:
         """Store `content` as a blob and return its digest."""
         digest = hashlib.sha256()
         fresh = self.layout / "new"
         with fresh.open("wb") as file:
-            while chunk := content.read(_CHUNK_BYTES):
+            for chunk in content:
                 digest.update(chunk)
                 file.write(chunk)
         fresh.rename(self._blobs / digest.hexdigest())
@@ -139,7 +140,7 @@ def _docker_images(archive: Archive, top: str) -> Iterator[tuple[str, str]]:
                 _descriptor(archive.layout, digest, _layer_type(archive.layout, digest)) for digest in layers
             ],
         }
-        manifest_digest = archive.add(io.BytesIO(json.dumps(manifest).encode()))
+        manifest_digest = archive.add([json.dumps(manifest).encode()])
         for name in image.get("RepoTags") or [""]:
             yield name, manifest_digest
 
@@ -230,6 +231,8 @@ def _choose_names(found: list[tuple[str, str]], name: str, origin: str) -> Itera
 
 def run() -> NoReturn:
     limit_process()
+    with suppress(OSError):  # a larger pipe only saves the worker from buffering each chunk
+        fcntl.fcntl(sys.stdin, fcntl.F_SETPIPE_SZ, _CHUNK_BYTES)
     attempt, name, origin = sys.argv[1:]
     try:
         folders = import_archive(cast("BinaryIO", sys.stdin.buffer), Path(attempt), name, origin)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import shutil
 import tarfile
+from collections.abc import Iterable
 from pathlib import Path, PurePosixPath
 from typing import IO, BinaryIO, Final
 
@@ -23,6 +24,7 @@ _ENTRY_BYTES: Final = 4096
 """The size charged for each file, directory or link in addition to its content."""
 _MAX_DEPTH: Final = 256
 """The limit on a path's components. Python walks and deletes trees by recursion."""
+_NO_NAMES: Final = ("", ".", "..")
 _WHITEOUT: Final = ".wh."
 _OPAQUE: Final = ".wh..wh..opq"
 _RESERVED: Final = ".wh..wh."
@@ -63,15 +65,23 @@ class Tree:
         self._made: set[str] = set()
         """The paths that the current layer has created, including their parent directories."""
         self._folder_times: dict[Path, float] = {}
+        self._last_folder: tuple[str, str] | None = None
+        """The directory that the previous entry created or added a new file to, as named and as resolved.
+
+        Any other entry may add or remove a link, and so change where the name leads.
+        """
 
     def apply(self, layer: IO[bytes]) -> None:
         """Apply the next layer. Raise tar_streams.DAMAGED, ValueError or OSError."""
         self._made.clear()
-        for archive, entry in tar_streams.read_entries(layer):
+        self._last_folder = None
+        for entry, content in tar_streams.read_entries(layer):
             if "\0" in entry.name + entry.linkname:
                 raise ValueError(f"the layer entry {entry.name!r} has a NUL character in its name or target")
             self._quota.take(entry.size)
-            self._apply(archive, entry)
+            if not self._add_to_last_folder(entry, content):
+                self._last_folder = None
+                self._apply(entry, content)
 
     def finish(self) -> None:
         """Set the modification times of directories, which must come last because adding entries changes
@@ -81,7 +91,22 @@ class Tree:
             if resolve_in_root(self._root, str(path.relative_to(self._root))) == path and path.is_dir():
                 os.utime(path, (at, at))
 
-    def _apply(self, archive: tarfile.TarFile, entry: tarfile.TarInfo) -> None:
+    def _add_to_last_folder(self, entry: tarfile.TarInfo, content: Iterable[bytes]) -> bool:
+        """Add a new file to the last directory without resolving its path, or return False."""
+        parent, _, name = entry.name.rpartition("/")
+        if self._last_folder is None or self._last_folder[0] != parent:
+            return False
+        if not entry.isfile() or name in _NO_NAMES or name.startswith(_WHITEOUT):
+            return False
+        path = f"{self._last_folder[1]}/{name}"
+        try:
+            _create_file(path, entry, content)
+        except FileExistsError:
+            return False
+        self._made.add(path)
+        return True
+
+    def _apply(self, entry: tarfile.TarInfo, content: Iterable[bytes]) -> None:
         name = PurePosixPath("/", entry.name).name
         folder = resolve_in_root(self._root, str(PurePosixPath(entry.name).parent))
         if name == _OPAQUE:
@@ -92,10 +117,13 @@ class Tree:
             self._whiteout(folder / _checked(name.removeprefix(_WHITEOUT)))
         elif name:
             path = folder / _checked(name)
-            if len(path.parts) - len(self._root.parts) > _MAX_DEPTH:
+            if self._depth(path) > _MAX_DEPTH:
                 raise ValueError(f"an image layer has a path of more than {_MAX_DEPTH} levels")
             self._record(path)
-            self._extract(archive, entry, path)
+            self._extract(entry, content, path)
+
+    def _depth(self, path: Path) -> int:
+        return len(path.parts) - len(self._root.parts)
 
     def _record(self, path: Path) -> None:
         while path != self._root and str(path) not in self._made:
@@ -121,22 +149,17 @@ class Tree:
             self._quota.take(0)
             folder.mkdir()
 
-    def _extract(self, archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path) -> None:
+    def _extract(self, entry: tarfile.TarInfo, content: Iterable[bytes], path: Path) -> None:
+        """Create an entry at its resolved path. Skip devices and FIFOs, as each task gets its own /dev."""
         self._make_folder(path.parent)
         if entry.isdir():
-            if path.is_symlink() or not path.is_dir():
-                _remove(path)
-                path.mkdir()
-            self._folder_times[path] = entry.mtime
+            self._extract_folder(entry, path)
         elif entry.isfile():
-            _remove(path)
-            source = archive.extractfile(entry)
-            assert source is not None, "regular files have content"
-            with path.open("xb") as file:
-                shutil.copyfileobj(source, file)
+            self._extract_file(entry, content, path)
         elif entry.issym():
             _remove(path)
             path.symlink_to(entry.linkname)
+            _set_metadata(path, entry)
         elif entry.islnk():
             to = PurePosixPath("/", entry.linkname)
             if (source_path := resolve_in_root(self._root, str(to.parent)) / to.name) != path:
@@ -144,27 +167,61 @@ class Tree:
                     self._quota.take(source_path.lstat().st_size)
                 _remove(path)
                 os.link(source_path, path, follow_symlinks=False)
-            return
-        else:
-            return  # skip devices and FIFOs: each task gets its own /dev
+
+    def _extract_folder(self, entry: tarfile.TarInfo, path: Path) -> None:
         try:
-            _set_metadata(path, entry)
-        except (ValueError, OverflowError) as error:
-            raise ValueError(f"the layer entry {entry.name!r} has an invalid owner or time") from error
+            path.mkdir()
+        except FileExistsError:
+            if path.is_symlink() or not path.is_dir():
+                path.unlink()
+                path.mkdir()
+        else:
+            if self._depth(path) < _MAX_DEPTH:
+                self._last_folder = entry.name, str(path)
+        self._folder_times[path] = entry.mtime
+        _set_metadata(path, entry)
+
+    def _extract_file(self, entry: tarfile.TarInfo, content: Iterable[bytes], path: Path) -> None:
+        try:
+            _create_file(path, entry, content)
+        except FileExistsError:
+            _remove(path)
+            _create_file(path, entry, content)
+        else:
+            parent, _, name = entry.name.rpartition("/")
+            if name == path.name:  # not so for "a/b/."
+                self._last_folder = parent, str(path.parent)
 
 
-def _set_metadata(path: Path, entry: tarfile.TarInfo) -> None:
+def _create_file(path: Path | str, entry: tarfile.TarInfo, content: Iterable[bytes]) -> None:
+    """Write a regular file. Raise FileExistsError if anything is at `path`, even a dangling link."""
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        for piece in content:
+            written = 0
+            while written < len(piece):
+                written += os.write(file, piece[written:])
+        _set_metadata(file, entry)
+    finally:
+        os.close(file)
+
+
+def _set_metadata(file: Path | int, entry: tarfile.TarInfo) -> None:
     """Set a file's owner, mode, capabilities and time. The owner is first, as chown clears setuid bits."""
-    os.lchown(path, entry.uid, entry.gid)
-    if not entry.issym():
-        path.chmod(entry.mode & 0o7777)
-    if entry.isfile() and (raw := entry.pax_headers.get(f"SCHILY.xattr.{_CAPABILITIES}")):
-        os.setxattr(path, _CAPABILITIES, raw.encode("utf-8", "surrogateescape"))
-    os.utime(path, (entry.mtime, entry.mtime), follow_symlinks=False)
+    follow = isinstance(file, int)  # Python requires it for a descriptor
+    try:
+        os.chown(file, entry.uid, entry.gid, follow_symlinks=follow)
+        if not entry.issym():
+            os.chmod(file, entry.mode & 0o7777)
+        if entry.isfile() and (raw := entry.pax_headers.get(f"SCHILY.xattr.{_CAPABILITIES}")):
+            os.setxattr(file, _CAPABILITIES, raw.encode("utf-8", "surrogateescape"))
+        os.utime(file, (entry.mtime, entry.mtime), follow_symlinks=follow)
+    except (ValueError, OverflowError) as error:
+        raise ValueError(f"the layer entry {entry.name!r} has an invalid owner or time") from error
 
 
 def _checked(name: str) -> str:
-    if name in ("", ".", ".."):
+    if name in _NO_NAMES:
         raise ValueError("an image layer has an entry or whiteout named '', '.' or '..'")
     return name
 

@@ -18,6 +18,7 @@ from typing import Final
 
 from swarmnet.api.v1.images_pb2 import ImageLoad, ImagePortion
 from swarmnet.core.errors import FailedPrecondition, InUse, ResourceExhausted, SwarmnetError
+from swarmnet.host.runtime.memory import without_wiping
 from swarmnet.host.system.files import make_folder
 from swarmnet.host.system.oom import remove_oom_protection
 from swarmnet.worker.orchestrator.images.leftovers import temporary_folder, writing
@@ -118,6 +119,7 @@ class _Upload:
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
+            env=without_wiping(os.environ),
         )
         remove_oom_protection(self._process.pid)
 

@@ -10,21 +10,33 @@ from typing import IO, Final, Self, cast
 
 DAMAGED: Final = (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, OverflowError)
 """The errors of reading a damaged archive, compressed or not."""
-_MAX_EMPTY_READS: Final = 8
+_PIECE_BYTES: Final = 64 << 10
 
 
-def read_entries(stream: IO[bytes]) -> Iterator[tuple[tarfile.TarFile, tarfile.TarInfo]]:
-    """Yield each entry with the archive that has its content. Raise one of DAMAGED, or OSError."""
+def read_entries(stream: IO[bytes]) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes]]]:
+    """Yield each entry of a buffered stream with its content, which is readable until the next entry.
+
+    Raise one of DAMAGED, or OSError.
+    """
+    source = _Forward(stream)
     try:
-        with tarfile.open(fileobj=cast("IO[bytes]", _Finite(stream)), mode="r|", tarinfo=_Header) as archive:
+        with tarfile.open(fileobj=cast("IO[bytes]", source), mode="r:", tarinfo=_Header) as archive:
             for entry in archive:
                 if entry.size < 0:
                     raise tarfile.ReadError("an entry has a negative size")
-                yield archive, entry
+                yield entry, _expand_sparse(archive, entry) if entry.issparse() else source.pieces(entry.size)
+        source.read(_PIECE_BYTES)  # past tar's padding, a decompressor verifies its checksum
     except (IndexError, RecursionError) as error:
         raise tarfile.ReadError("invalid extended header") from error
     except ValueError as error:
         raise tarfile.ReadError(str(error)) from error
+
+
+def _expand_sparse(archive: tarfile.TarFile, entry: tarfile.TarInfo) -> Iterator[bytes]:
+    content = archive.extractfile(entry)
+    assert content is not None, "only regular files are read"
+    while piece := content.read(_PIECE_BYTES):
+        yield piece
 
 
 class _Header(tarfile.TarInfo):
@@ -40,16 +52,38 @@ class _Header(tarfile.TarInfo):
             raise
 
 
-class _Finite:
-    """A stream that fails if reading goes on at its end, where `tarfile` would skip a huge entry forever."""
+class _Forward:
+    """A stream that seeks forward by reading.
+
+    The stream mode of `tarfile` copies its buffer for each read, and skips a huge truncated entry forever.
+    """
 
     def __init__(self, stream: IO[bytes]) -> None:
         self._stream = stream
-        self._empty_reads = 0
+        self._position = 0
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, position: int) -> None:
+        if position < self._position:
+            raise tarfile.ReadError("entries overlap")
+        for _ in self.pieces(position - self._position):
+            pass
 
     def read(self, size: int) -> bytes:
-        if not (data := self._stream.read(size)):
-            self._empty_reads += 1
-            if self._empty_reads > _MAX_EMPTY_READS:
-                raise tarfile.ReadError("unexpected end of data")
+        if size < 0:
+            raise tarfile.ReadError("an entry has a negative size")
+        if size > _PIECE_BYTES:  # a header can claim any size, so allocate only what arrives
+            return b"".join(self.pieces(size))
+        data = self._stream.read(size)
+        self._position += len(data)
         return data
+
+    def pieces(self, size: int) -> Iterator[bytes]:
+        """Yield exactly `size` bytes in pieces, or raise ReadError."""
+        while size:
+            if not (piece := self.read(min(size, _PIECE_BYTES))):
+                raise tarfile.ReadError("unexpected end of data")
+            size -= len(piece)
+            yield piece
