@@ -114,6 +114,9 @@ class QuietKernel(Kernel):
         self.calls.append("remove_all")
         self.kept_ledger = comes_back
 
+    async def wind_down(self) -> None:
+        pass
+
     async def close(self) -> None:
         self.calls.append("close")
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import socket
 from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -29,8 +30,8 @@ _HOST_SYSCTLS: Final = (f"ipv4/conf/{EGRESS}/route_localnet", "netfilter/nf_conn
 _SANDBOX_SYSCTLS: Final = ("ipv4/ip_forward", "ipv6/conf/all/forwarding")
 
 
-def save(path: Path, actual: Layout, namespaces: Namespaces) -> None:
-    replace_file(path, json.dumps({str(CURRENT): _digests(actual, namespaces)}).encode(), durable=False)
+def save(path: Path, digests: Mapping[str, str]) -> None:
+    replace_file(path, json.dumps({str(CURRENT): digests}).encode(), durable=False)
 
 
 def take_changed(path: Path, actual: Layout, namespaces: Namespaces) -> list[str]:
@@ -39,11 +40,12 @@ def take_changed(path: Path, actual: Layout, namespaces: Namespaces) -> list[str
     path.unlink()
     if (before := json.loads(saved).get(str(CURRENT))) is None:
         raise ValueError("the record is that of another release, whose state and settings differ")
-    now = _digests(actual, namespaces)
+    now = dict(read_digests(actual, namespaces))
     return [name for name, digest in before.items() if now.get(name) != digest]
 
 
-def _digests(actual: Layout, namespaces: Namespaces) -> dict[str, str]:
+def read_digests(actual: Layout, namespaces: Namespaces) -> Iterator[tuple[str, str]]:
+    """Yield each name with its digest. Between two, the thread is in the host's namespace."""
     parts = defaultdict[str, list[object]](list, {"": [actual.egress, *_rules(tables.OWN)]})
     parts[""] += [*_sysctls(*_HOST_SYSCTLS), [each.found for each in limit_settings()]]
     owners = {links.port: name for name, links in actual.networks.items()}
@@ -54,21 +56,22 @@ def _digests(actual: Layout, namespaces: Namespaces) -> dict[str, str]:
         parts[name] += [links, *actual.forwards[name].values(), *actual.filters.get(name, {}).items()]
     for name, interfaces in actual.sandboxes.items():
         parts[name] += [interfaces, namespaces.cached(name, dns_redirect.is_installed)]
-    for name in (*actual.networks, *actual.sandboxes):
-        if namespaces.is_adopted(name):
-            continue  # its container may change it
-        with namespaces.entered(name), closing(Netlink(NETLINK_ROUTE)) as netlink:
-            parts[name] += [*_rules(b""), *return_path.read_installed(netlink)]
-            parts[name] += _sysctls(
-                *_SANDBOX_SYSCTLS,
-                *(
-                    f"ipv4/conf/{link}/rp_filter"
-                    for _, link in socket.if_nameindex()
-                    if name in actual.sandboxes
-                ),
-            )
-            parts[name].append([each.found for each in conntrack.timeout_settings()])
-    return {name: sha256("".join(sorted(map(repr, of))).encode()).hexdigest() for name, of in parts.items()}
+    for name, found in parts.items():
+        if name and not namespaces.is_adopted(name):  # a container may change its own namespace
+            with namespaces.entered(name):
+                found.extend(_read_namespace(is_sandbox=name in actual.sandboxes))
+        yield name, sha256("".join(sorted(map(repr, found))).encode()).hexdigest()
+
+
+def _read_namespace(*, is_sandbox: bool) -> list[object]:
+    filters = (f"ipv4/conf/{link}/rp_filter" for _, link in socket.if_nameindex() if is_sandbox)
+    with closing(Netlink(NETLINK_ROUTE)) as netlink:
+        return [
+            *_rules(b""),
+            *return_path.read_installed(netlink),
+            *_sysctls(*_SANDBOX_SYSCTLS, *filters),
+            [each.found for each in conntrack.timeout_settings()],
+        ]
 
 
 def _sysctls(*names: str) -> list[object]:

@@ -288,6 +288,13 @@ class NamespaceTables:
         """Return the errors of the required tables that are not in force, by namespace."""
         return {name: error for name, each in self._rulesets.items() if (error := each.errors())}
 
+    def disown_fixed(self) -> None:
+        """Give up the fixed tables, which stay in force, and close the sockets that only they need."""
+        self._declared = {}
+        for ruleset in self._rulesets.values():
+            for table in ruleset.fixed_tables():
+                ruleset.disown(table.kind)
+
     def close(self) -> None:
         """Close all sockets. The tables stay in force."""
         self._declared = {}

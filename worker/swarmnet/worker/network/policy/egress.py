@@ -73,6 +73,7 @@ class _Task:
     in_use: set[bytes] = field(default_factory=set)
     in_use_until: float = 0.0
     log_at: float = 0.0
+    changes: int = 0
 
 
 _Change: TypeAlias = tuple[_Task, EgressPolicy, Link]
@@ -147,6 +148,10 @@ class EgressEnforcer:
             timer.daemon = True
             timer.start()
         return None
+
+    def count_changes(self, name: str) -> int:
+        """Return how often resolved addresses have entered or left a sandbox's table."""
+        return self._tasks[name].changes if name in self._tasks else 0
 
     def collect(self) -> None:
         """Move all recorded flows from the kernel to the archive, and save all names."""
@@ -324,6 +329,7 @@ class EgressEnforcer:
     def _change_elements(self, task: _Task, messages: Sequence[Message]) -> None:
         if not task.link_index:
             return
+        task.changes += bool(messages)
         try:
             self._tables.of(task.name).commit(messages)
         except OSError as error:
