@@ -201,6 +201,16 @@ def test_rules_and_names_survive_a_restart_and_a_flush(scene: Scene) -> None:
     assert TABLE_NAME not in scene.inside(lambda: subprocess.getoutput("nft list tables"))
 
 
+def test_name_resolved_while_the_worker_stops_is_allowed_and_is_no_damage(scene: Scene) -> None:
+    scene.apply("a.test")
+    scene.worker.run(scene.worker.datapath.wind_down())
+    scene.resolve("a.test", FAR)
+    assert scene.passes(FAR)
+    scene.worker.restart()
+    scene.apply("a.test")
+    assert (scene.passes(FAR), scene.repairs()) == (True, "")
+
+
 def test_damage_is_repaired(scene: Scene) -> None:
     scene.apply("a.test")
     scene.resolve("a.test", FAR)

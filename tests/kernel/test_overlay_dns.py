@@ -21,6 +21,7 @@ from tests.unit.worker.network.dns.test_resolver import outcome_of, respond
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.dns_names import View, Zone
+from swarmnet.worker.network.desired_state import networks_of
 from swarmnet.worker.network.dns import upstream
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.naming import build_view
@@ -155,5 +156,5 @@ def test_no_query_follows_the_default_route_without_the_network(scene):
     (lost,) = scene.wanted.sandboxes[0].endpoints
     sandbox = Sandbox(task_id(scene.one), (lost, replace(lost, network_id="b")), "me", (), (scene.address,))
     kept = SimpleNamespace(network=types.Network(meta=types.Meta(id="b")))
-    scene.serve(build_view(sandbox, {"b": kept}, {"b": Zone("b", ())}))
+    scene.serve(build_view(sandbox, networks_of(sandbox, {"b": kept}), {"b": Zone("b", ())}))
     assert scene.ask("other.test")() == NXDOMAIN

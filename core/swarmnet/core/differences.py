@@ -23,7 +23,7 @@ def removed_and_added(before: Sequence[Item], after: Sequence[Item]) -> tuple[li
     >>> removed_and_added(("a", "b", "c", "d"), ("a", "c", "e", "d"))
     (['b'], ['e'])
     """
-    if before is after:
+    if before is after or (len(before) == len(after) and not any(map(is_not, before, after))):
         return [], []
     shortest = min(len(before), len(after))
     head = _first_difference(before, after, shortest)

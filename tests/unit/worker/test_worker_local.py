@@ -41,6 +41,7 @@ from swarmnet.core.status import TRAILER, decode
 from swarmnet.worker.config import Config
 from swarmnet.worker.local import NOT_A_MANAGER, make_server
 from swarmnet.worker.network.datapath.datapath import Capability
+from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.dns.saved_views import SavedViews
 from swarmnet.worker.network.ipsec.probes import PeerProbes
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels
@@ -225,6 +226,17 @@ async def test_failed_join_retains_no_references(host: Host, monkeypatch: pytest
     async with host.up() as stub:
         assert "is wrong" in await stub.Join(local_pb2.JoinRequest()).details()
         await until(lambda: gc.collect() >= 0 and not held)
+
+
+async def test_dns_outlasts_the_slow_part_of_a_stop(host: Host, manager: StandIn, monkeypatch) -> None:
+    async def note(call: str) -> None:
+        host.kernel.calls.append(call)
+
+    async with host.up() as stub:
+        await join(stub, manager)
+        monkeypatch.setattr(QuietKernel, "wind_down", lambda _: note("wind down"))
+        monkeypatch.setattr(Resolvers, "close", lambda _: note("stop DNS"))
+    assert host.kernel.calls[-3:] == ["wind down", "stop DNS", "close"]
 
 
 async def test_permanent_refusal_is_returned_by_join(host: Host, manager: StandIn) -> None:

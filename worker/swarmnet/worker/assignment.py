@@ -29,6 +29,7 @@ from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.image_names import pinned
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.task_names import hostname_of
+from swarmnet.core.result_cache import ResultCache
 from swarmnet.worker.compat.legacy_attachments import kind_of
 from swarmnet.worker.network.interface import (
     AssignedNetwork,
@@ -66,32 +67,55 @@ class _Services:
         self.encoded, self.groups = encoded, tuple(filter(None, map(self._groups.get, encoded)))
 
 
-class GroupCache:
-    """The services of the last assignment, by network."""
+class AssignmentCache:
+    """The networks and tasks of the last assignment. An unchanged one keeps its objects.
+
+    They are parsed from their own bytes, because a submessage keeps its whole assignment's keys in memory.
+    """
 
     def __init__(self) -> None:
-        self._known: dict[str, _Services] = {}
+        self._services: dict[str, _Services] = {}
+        self._networks = ResultCache(_network)
+        self._tasks = ResultCache(_task)
 
-    def convert(self, networks: Iterable[dispatcher.AssignedNetwork]) -> dict[str, AssignedNetwork]:
+    def networks(self, assigned: Iterable[dispatcher.AssignedNetwork]) -> dict[str, AssignedNetwork]:
         """Return the networks by id, and evict all others from the cache."""
-        by_id = {each.network.meta.id: each for each in networks}
-        self._known = {id_: self._known.get(id_) or _Services() for id_ in by_id}
-        for id_, services in self._known.items():
-            services.update(by_id[id_])
-        return {id_: _network(by_id[id_], services) for id_, services in self._known.items()}
+        encoded = {each.network.meta.id: each.SerializeToString(deterministic=True) for each in assigned}
+        self._services = {id_: self._services.get(id_) or _Services() for id_ in encoded}
+        self._networks.keep_only(encoded)
+        return {id_: self._networks.of(id_, each, self._services[id_]) for id_, each in encoded.items()}
+
+    def tasks(
+        self, assigned: Iterable[dispatcher.AssignedTask], ingress_ports: Mapping[str, tuple[HostPort, ...]]
+    ) -> dict[str, _Task]:
+        """Return the tasks and attachments by id, and evict all others from the cache."""
+        tasks = {}
+        for each in assigned:
+            task, encoded = each.task, each.SerializeToString(deterministic=True)
+            id_ = task.meta.id
+            tasks[id_] = self._tasks.of(id_, encoded, ingress_ports.get(task.service_id, ()))
+        self._tasks.keep_only(tasks)
+        return tasks
+
+
+class _Task(NamedTuple):
+    assigned: AssignedTask
+    kind: int
 
 
 def split_assignment(
-    assignment: dispatcher.Assignment, cache: GroupCache | None = None
+    assignment: dispatcher.Assignment, cache: AssignmentCache | None = None
 ) -> tuple[NetworkAssignment, TaskAssignment]:
     """Convert a dispatcher Assignment into the inputs of the network reconciler and the task reconciler."""
-    networks = (cache or GroupCache()).convert(assignment.networks)
+    cache = cache or AssignmentCache()
+    networks = cache.networks(assignment.networks)
     ingress_ports = {
         group.id: group.ports for each in networks.values() if each.network.ingress for group in each.groups
     }
     # The mesh service is the only one that is on the ingress network without publishing a port.
     mesh_services = [id_ for id_, ports in ingress_ports.items() if not ports]
-    mesh_services += (each.task.service_id for each in assignment.tasks if each.task.spec.mesh)
+    converted = cache.tasks(assignment.tasks, ingress_ports)
+    mesh_services += (each.task.service_id for each, _ in converted.values() if each.sandbox.is_mesh)
     keys, key_errors = parse_scopes(assignment.keys)
     probes = assignment.cluster_version >= Feature.PATH_PROBES.since
     network = NetworkAssignment(
@@ -120,21 +144,18 @@ def split_assignment(
         has_steps=assignment.cluster_version >= Feature.NETWORK_STEPS.since,
     )
     tasks = TaskAssignment(
-        {
-            each.task.meta.id: _task(each, ingress_ports)
-            for each in assignment.tasks
-            if kind_of(each) != dispatcher.TASK_KIND_LEASE
-        },
+        {id_: each for id_, (each, kind) in converted.items() if kind != dispatcher.TASK_KIND_LEASE},
         {each.id: each.data for each in assignment.blobs},
         frozenset(assignment.ended_tasks),
-        frozenset(e.task.meta.id for e in assignment.tasks if kind_of(e) == dispatcher.TASK_KIND_HOLDER),
+        frozenset(id_ for id_, each in converted.items() if each.kind == dispatcher.TASK_KIND_HOLDER),
     )
     return network, tasks
 
 
 def needed_images(assignment: dispatcher.Assignment) -> set[str] | None:
     """Return the images for services, rollbacks and restarts in place; None if the managers list none."""
-    own = (pinned(each.task.spec.image, each.task.spec.image_digest) for each in assignment.tasks)
+    specs = (each.task.spec for each in assignment.tasks)
+    own = (pinned(*each) for each in {(spec.image, spec.image_digest) for spec in specs})
     return {*assignment.kept_images, *own} if assignment.has_kept_images else None
 
 
@@ -173,7 +194,8 @@ def split_attachments(assignment: dispatcher.Assignment) -> Attached:
     )
 
 
-def _network(assigned: dispatcher.AssignedNetwork, services: _Services) -> AssignedNetwork:
+def _network(encoded: bytes, services: _Services) -> AssignedNetwork:
+    services.update(assigned := dispatcher.AssignedNetwork.FromString(encoded))
     peers = (
         Peer(
             each.node_id,
@@ -208,11 +230,9 @@ def _group(service: dispatcher.NetworkService) -> EndpointGroup:
     )
 
 
-def _task(
-    assigned: dispatcher.AssignedTask, ingress_ports: Mapping[str, tuple[HostPort, ...]]
-) -> AssignedTask:
+def _task(encoded: bytes, published: tuple[HostPort, ...]) -> _Task:
+    assigned = dispatcher.AssignedTask.FromString(encoded)
     task, spec = assigned.task, assigned.task.spec
-    published = ingress_ports.get(task.service_id, ())
     sandbox = Sandbox(
         task.meta.id,
         local_endpoints(task.attachments),
@@ -228,7 +248,8 @@ def _task(
         client_ports=frozenset((e.protocol, e.target) for e in published if e.keep_client_address),
     )
     should_run = task.desired_state <= types.TASK_STATE_RUNNING
-    return AssignedTask(task, assigned.service_name, sandbox, should_run, assigned.earlier_attempts)
+    converted = AssignedTask(task, assigned.service_name, sandbox, should_run, assigned.earlier_attempts)
+    return _Task(converted, kind_of(assigned))
 
 
 def _port(port: types.PublishedPort) -> HostPort:

@@ -44,7 +44,8 @@ class SavedAssignment:
         """Save an assignment before it is applied, or else delete the old one, which would undo it."""
         if not self._is_enabled:
             return
-        kept = Assignment(**{f.name: value for f, value in assignment.ListFields() if f.name != "blobs"})
+        fields = {f.name: value for f, value in assignment.ListFields() if f.name != "blobs"}
+        kept = Assignment(**fields) if assignment.blobs else assignment
         self._write(_ASSIGNMENT, kept)
         specs = [each.task.spec for each in assignment.tasks] if assignment.blobs else []
         used = {each.id for spec in specs for each in (*spec.secrets, *spec.configs)}

@@ -56,6 +56,12 @@ class Framing:
         )
 
     @classmethod
+    def without_peers(cls, desired: Desired, network: DesiredNetwork) -> Framing:
+        """Return the framing that a worker needs whoever its peers are."""
+        version, least = 6 if ":" in desired.address else 4, smallest_mtu(network.subnets)
+        return cls(version, network.encrypted, least, has_lanes=bool(network.lanes), encap=desired.encap)
+
+    @classmethod
     def among(cls, network: types.Network, nodes: Mapping[str, types.Node], *, encrypted: bool) -> Framing:
         """Return the framing among `nodes`, given by id. They share one MTU, so one pair's UDP counts."""
         return cls(

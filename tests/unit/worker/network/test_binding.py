@@ -12,7 +12,7 @@ from swarmnet.core.network.datapath.layout import layout
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.paths.sources import Sources
 from swarmnet.worker.assignment import split_assignment
-from swarmnet.worker.network.desired_state import desired_networks
+from swarmnet.worker.network.desired_state import DesiredNetworks
 
 W2, W3 = Peer("w2", 2, "192.0.2.2"), Peer("w3", 3, "192.0.2.3")
 
@@ -39,7 +39,7 @@ def bound_after(sources, seconds, *heard):
 def test_plain_devices_stay_as_they_are_while_a_downgrade_is_possible(version, encrypted, bound):
     networks = [{"network": {"meta": {"id": "a"}, "index": 1, "encrypted": encrypted}}]
     assigned, _ = split_assignment(Assignment(cluster_version=version, networks=networks))
-    wanted = desired_networks(assigned, {}, {"a": ()}, {"a": Mock(virtuals=())})
+    wanted = DesiredNetworks().of(assigned, {}, {"a": ()}, {"a": Mock(virtuals=())})
     assert layout(Desired("w1", 1, "192.0.2.1", wanted), 1500).networks["sn-a"].bound == bound
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from swarmnet.api.v1.types_pb2 import Network
 from swarmnet.core.network.datapath.desired import ForeignNamespace, LocalEndpoint
-from swarmnet.worker.network.desired_state import desired_sandboxes
+from swarmnet.worker.network.desired_state import DesiredSandboxes
 from swarmnet.worker.network.interface import AssignedNetwork, GossipConfig, NetworkAssignment, Sandbox
 
 
@@ -16,5 +16,5 @@ def test_revoked_endpoint_is_unplugged_and_gains_no_egress(network_id: str, sign
     assignment = NetworkAssignment("node", 1, networks, gossip=GossipConfig((), b"", (), {}))
     endpoint = LocalEndpoint(network_id, ("10.0.1.5/24",), "02:42:0a:00:01:05", signature)
     sandbox = Sandbox("box", (endpoint,), "box", foreign=ForeignNamespace("/run/box"))
-    (desired,) = desired_sandboxes(assignment, [sandbox], ())
+    (desired,) = DesiredSandboxes().of(assignment, [sandbox], ())
     assert (desired.endpoints, desired.unplugged, desired.egress) == ((), (endpoint,), False)

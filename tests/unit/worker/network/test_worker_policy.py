@@ -15,7 +15,7 @@ from swarmnet.core.network import policy
 from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.endpoints import Endpoint, mac_of
 from swarmnet.core.network.enforcement.rules import Key, Rules, compile_rules
-from swarmnet.worker.assignment import GroupCache, split_assignment
+from swarmnet.worker.assignment import AssignmentCache, split_assignment
 from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.interface import AssignedNetwork
 
@@ -33,7 +33,7 @@ def assignment(services: Iterable[NetworkService], mode: str = "enforce", **mark
     return message
 
 
-def convert(message: Assignment, cache: GroupCache) -> AssignedNetwork:
+def convert(message: Assignment, cache: AssignmentCache) -> AssignedNetwork:
     return split_assignment(message, cache)[0].networks["net"]
 
 
@@ -42,7 +42,7 @@ def test_any_history_agrees_with_a_fresh_start_and_with_the_model() -> None:
     names, stacks = ("shop_api", "Db", "web", "plumless", "buckeroo"), ("", "shop", "Shop", "shop_old")
     sources = (*names, "dB", "*", "shop_*", "Shop_*", policy.ATTACHED)
     texts = [source + ports for source in sources for ports in ("", ":icmp", ":80", ":80-99", "@other")]
-    rng, cache, rules, in_kernel = Random(1), GroupCache(), Rules(), set[Key]()
+    rng, cache, rules, in_kernel = Random(1), AssignmentCache(), Rules(), set[Key]()
     services: dict[str, NetworkService] = {}
     for _ in range(500):
         for id_ in rng.sample("abcde", rng.randint(1, 2)):
@@ -68,7 +68,7 @@ def test_any_history_agrees_with_a_fresh_start_and_with_the_model() -> None:
 def test_a_new_rule_and_a_new_service_run_no_code_for_the_other_services() -> None:
     def calls(count: int) -> int:
         others = [service(f"id{each}", f"s{each}", "api:80") for each in range(count)]
-        cache, rules, events = GroupCache(), Rules(), []
+        cache, rules, events = AssignmentCache(), Rules(), []
         rules.update(convert(assignment([service("a", "api"), *others]), cache).policy)
         message = assignment([service("a", "api", "web:80"), *others, service("w", "web")])
         sys.setprofile(lambda *_: events.append(None))
@@ -83,14 +83,14 @@ def test_a_new_rule_and_a_new_service_run_no_code_for_the_other_services() -> No
 
 
 def test_a_leaving_service_keeps_its_rules_but_not_its_name() -> None:
-    network = convert(assignment([service("a", "api", "api", leaving=True)]), GroupCache())
+    network = convert(assignment([service("a", "api", "api", leaving=True)]), AssignmentCache())
     assert network.groups == ()
     assert compile_rules(network.policy).allows_ping("a", "a")
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_only_endpoints_that_an_enforced_policy_knows_get_connections(*, is_silent: bool) -> None:
-    groups, cache = NetworkGroups("net", ("10.0.1.0/24",)), GroupCache()
+    groups, cache = NetworkGroups("net", ("10.0.1.0/24",)), AssignmentCache()
     ips = {"one": "10.0.1.11", "two": "10.0.1.12"}
     remote = [Endpoint("net", "a", ip_address(ip), mac_of(ip), node) for node, ip in ips.items()]
 

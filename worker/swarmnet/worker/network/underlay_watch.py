@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
+from dataclasses import replace
 from typing import Final
 
 import structlog
@@ -67,6 +68,24 @@ def _unusable_path(desired: Desired, network: DesiredNetwork, name: str) -> Iter
         )
 
 
+def _misfits(node: Desired, network: DesiredNetwork, name: str, mtu: int) -> list[types.NodeCondition]:
+    """Return the conditions of a network whose MTU is too large for an interface of `mtu`, or for a path."""
+    fits, least = deliverable_mtu(node, network, mtu), smallest_mtu(network.subnets)
+    found = []
+    if fits < (network.mtu or least):
+        found.append(
+            types.NodeCondition(
+                kind=types.CONDITION_KIND_MTU_TOO_LARGE,
+                network=name,
+                mtu=max(0, min(fits, network.path_mtu or fits)),
+                subject="minimum" if fits < least else "",
+            )
+        )
+    if fits >= least:
+        found += _unusable_path(node, network, name)
+    return found
+
+
 class UnderlayWatch:
     """Polls the host's `routes` and the `mtu` of the link with the data path address.
 
@@ -84,6 +103,7 @@ class UnderlayWatch:
     ) -> None:
         self._address, self._report, self._on_change, self._read = address, report, on_change, read
         self._shadowed = ResultCache(shadowed)
+        self._misfits = ResultCache(_misfits)
         self._notify = notify
         self._warned = set[str]()
         self._subnets: tuple[str, ...] = ()
@@ -126,17 +146,10 @@ class UnderlayWatch:
     def _too_large(
         self, desired: Desired, networks: Mapping[str, types.Network]
     ) -> Iterator[types.NodeCondition]:
-        for network in desired.networks if self.mtu else ():
-            fits, least = deliverable_mtu(desired, network, self.mtu), smallest_mtu(network.subnets)
-            if fits < (network.mtu or least):
-                yield types.NodeCondition(
-                    kind=types.CONDITION_KIND_MTU_TOO_LARGE,
-                    network=networks[network.id].name,
-                    mtu=max(0, min(fits, network.path_mtu or fits)),
-                    subject="minimum" if fits < least else "",
-                )
-            if fits >= least:
-                yield from _unusable_path(desired, network, networks[network.id].name)
+        node = replace(desired, networks=(), sandboxes=())
+        self._misfits.keep_only(networks if self.mtu else ())
+        for each in desired.networks if self.mtu else ():
+            yield from self._misfits.of(each.id, node, each, networks[each.id].name, self.mtu)
 
     def _overlaps(self, networks: Mapping[str, types.Network]) -> Iterator[types.NodeCondition]:
         ids = {subnet.cidr: id_ for id_, e in networks.items() if not e.internal for subnet in e.subnets}

@@ -25,6 +25,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
+from swarmnet.core.differences import changed_keys
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.identity.session_proof import proof_message
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_NODE_QUERIES
@@ -396,9 +397,7 @@ class Outgoing:
     def _unsent(self) -> Iterator[dispatcher.WorkerMessage]:
         """Yield the messages that bring this stream's manager up to date."""
         state, known = self._state, self._sent
-        changed = [
-            status for task_id, status in state.statuses.items() if known.statuses.get(task_id) != status
-        ]
+        changed = [state.statuses[id_] for id_ in changed_keys(state.statuses, known.statuses)]
         known.statuses = state.statuses
         if changed:
             yield dispatcher.WorkerMessage(tasks=dispatcher.TaskReport(statuses=changed))

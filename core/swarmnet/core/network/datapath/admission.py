@@ -145,7 +145,7 @@ def _network_refusal(desired: Desired, network: DesiredNetwork, host: Host, actu
 
 def _mtu_refusal(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> str:
     """Return why this node's interface is too small for a network, or "". No peer can cause a refusal."""
-    alone = Framing.on_worker(desired, replace(network, peers=()))
+    alone = Framing.without_peers(desired, network)
     try:
         largest = alone.require_mtu(underlay_mtu)
     except FailedPrecondition as error:
@@ -176,7 +176,9 @@ def _sandbox_refusal(sandbox: DesiredSandbox, network_ids: Container[str], error
         if endpoint.network_id not in network_ids:
             name = network_name(endpoint.network_id)
             return errors.get(name, f"{name} is not set up on this node")
-    refusals = (errors.get(network_name(each.network_id)) for each in sandbox.endpoints if errors)
+    if not errors:
+        return ""
+    refusals = (errors.get(network_name(each.network_id)) for each in sandbox.endpoints)
     return next(filter(None, refusals), "")
 
 

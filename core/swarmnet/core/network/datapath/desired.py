@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum
+from functools import lru_cache
 from typing import Final
 
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
@@ -225,7 +226,8 @@ def without_stale_peers(desired: Desired) -> Desired:
     A host that rejoins is a new node at the same address, and managers list both until the old one is
     declared down. SAs and policies are keyed by address, so only one can be used.
     """
-    networks = tuple(replace(each, peers=_distinct(each.peers, desired.address)) for each in desired.networks)
+    distinct = ((each, _distinct(each.peers, desired.address)) for each in desired.networks)
+    networks = tuple(each if peers == each.peers else replace(each, peers=peers) for each, peers in distinct)
     return replace(desired, networks=networks)
 
 
@@ -237,6 +239,7 @@ def _distinct(peers: tuple[Peer, ...], own_address: str) -> tuple[Peer, ...]:
     return tuple(newest.values())
 
 
+@lru_cache(8192)
 def network_name(network_id: str) -> str:
     """Return the name of a network's namespace on a worker."""
     return f"sn-{network_id[:SHORT_ID]}"
@@ -257,6 +260,7 @@ def without_peer(name: str) -> str:
     return name.partition("/")[0]
 
 
+@lru_cache(8192)  # a pass asks a dozen times for each
 def sandbox_name(sandbox_id: str) -> str:
     """Return the name of a sandbox's namespace on its worker."""
     return f"t-{sandbox_id[:SHORT_ID]}"

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
 
@@ -208,7 +208,7 @@ def assign_addresses(
         if name not in assigned:
             raise exhausted(pool)
         addresses[name] = (f"{assigned[name]}/32",)
-        if has_ipv6(interfaces) and ipv6 is not None:
+        if ipv6 is not None and has_ipv6(interfaces):
             addresses[name] += (f"{paired_ipv6(assigned[name], ipv6)}/128",)
     return addresses
 
@@ -239,10 +239,8 @@ def _addresses(sandboxes: Iterable[str], pool: EgressPool, opened: Collection[st
     ipv4 = _ipv4(pool)
     part = _open_range(ipv4)
     names = list(sandboxes)
-    has = {name: ip_of(pool.assigned.get(name, "::")) for name in names}
-    kept = {
-        name: str(each) for name, each in has.items() if each in ipv4 and (each in part) is (name in opened)
-    }
+    subnet, has = str(ipv4), pool.assigned
+    kept = {e: has[e] for e in names if e in has and _is_in_range(has[e], subnet, e in opened)}
     used, open_from = frozenset(kept.values()), ipv4.num_addresses - part.num_addresses
     free = {
         False: _free(ipv4, range(2, open_from), used),
@@ -250,6 +248,12 @@ def _addresses(sandboxes: Iterable[str], pool: EgressPool, opened: Collection[st
     }
     found = ((name, kept.get(name) or next(free[name in opened], "")) for name in names)
     return {name: address for name, address in found if address}
+
+
+@lru_cache(4096)
+def _is_in_range(address: str, subnet: str, is_opened: bool) -> bool:
+    """Report whether an address is in a subnet's open range if `is_opened`, or else in the rest of it."""
+    return ip_of(address) in _parsed(subnet) and is_open(address, [subnet]) is is_opened
 
 
 def has_ipv6(interfaces: Iterable[Interface]) -> bool:

@@ -10,6 +10,7 @@ name stays, because Linux 6.1 cannot rename a device that is up.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
@@ -115,6 +116,14 @@ class Layout:
     """The ingress network's filters (ingress.py), by network and link."""
 
 
+class _Segment(NamedTuple):
+    """The settings of a network on which its sandboxes' interfaces depend."""
+
+    subnets: tuple[str, ...]
+    mtu: int
+    route_mtu: int
+
+
 def layout(desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
     """Return the kernel objects that implement `desired`. `pool` is required if a sandbox has egress.
 
@@ -135,7 +144,10 @@ class LayoutCache:
         self._last: tuple[object, Layout] | None = None
         self._sas: dict[str, SaCache] = {}
         self._forwards: dict[str, _Forwards] = {}
-        self._sandboxes = ResultCache(_lay_out_sandboxes)
+        self._networks = ResultCache(self._lay_out_network)
+        self._interfaces = ResultCache(_interfaces)
+        self._with_egress = ResultCache(_with_egress)
+        self._balancer = ResultCache(_balancer)
         self._virtuals = ResultCache(_concatenate)
 
     def of(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
@@ -144,6 +156,7 @@ class LayoutCache:
         if self._last is None or self._last[0] != of:
             ids = {each.id for each in desired.networks}
             self._last = None
+            self._networks.keep_only(ids)
             self._sas = {id_: made for id_, made in self._sas.items() if id_ in ids}
             self._forwards = {id_: self._forwards.get(id_) or _Forwards() for id_ in ids}
             self._last = of, self._make(desired, underlay_mtu, pool)
@@ -151,39 +164,73 @@ class LayoutCache:
 
     def _make(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None) -> Layout:
         wanted = Layout(policies={each.id: each for each in shortcuts(desired)})
-        route_mtus: dict[str, int] = {}
+        attached = defaultdict[str, list[DesiredSandbox]](list)
+        for sandbox in desired.sandboxes:
+            for endpoint in sandbox.endpoints:
+                attached[endpoint.network_id].append(sandbox)
+        node, segments = replace(desired, networks=(), sandboxes=()), {}
         for network in desired.networks:
-            name = network_name(network.id)
-            mtu, route_mtus[name] = interface_mtus(desired, network, underlay_mtu)
-            wanted.networks[name] = NetworkLinks(
-                network.vni,
-                network.port,
-                desired.address,
-                mtu,
-                checksum=not network.encrypted,
-                bound=network.binds_plain or (network.encrypted and not network.plain),
-                plain_port=network.plain.port if network.plain else 0,
-                is_ingress=network.mesh is not None,
-                has_lanes=bool(network.lanes),
-            )
-            own = frozenset(_own_addresses(desired.sandboxes, network.id))
-            wanted.forwards[name] = self._forwards[network.id].of(network, own)
-            if network.is_preparing:
-                wanted.forwards[name] = {
-                    ip: e._replace(via=Via.PLAIN) for ip, e in wanted.forwards[name].items()
-                }
-            if network.mesh is not None:
-                wanted.filters[name] = _ingress_filters(desired.sandboxes, network.id, network.mesh)
-            if network.encrypted:
-                made = self._sas.setdefault(network.id, SaCache(self._pause)).of(desired, network)
-                wanted.sas |= {sa.id: sa for sa in made}
-                wanted.policies |= {policy.id: policy for policy in policies(desired, network)}
-        subnets = {each.id: each.subnets for each in desired.networks}
-        mtus = {name: (each.mtu, route_mtus[name]) for name, each in wanted.networks.items()}
-        local = self._sandboxes.of("", desired.sandboxes, subnets, mtus, pool, underlay_mtu)
-        wanted.sandboxes, wanted.egress = dict(local.sandboxes), local.egress
+            id_ = network.id
+            part, segments[id_] = self._networks.of(id_, node, network, attached[id_], underlay_mtu)
+            wanted.networks |= part.networks
+            wanted.forwards |= part.forwards
+            wanted.filters |= part.filters
+            wanted.sas |= part.sas
+            wanted.policies |= part.policies
+        named = {sandbox_name(each.id): each for each in desired.sandboxes}
+        for name, sandbox in named.items():
+            joined = [segments.get(each.network_id) for each in sandbox.endpoints + sandbox.unplugged]
+            wanted.sandboxes[name] = self._interfaces.of(name, sandbox, joined)
+        if leaving := {name: each for name, each in named.items() if each.egress}:
+            assert pool is not None, "a sandbox has egress, but there is no egress pool"
+            self._add_egress(wanted, leaving, pool, underlay_mtu)
         wanted.balancers = self._balancers(desired, wanted.sandboxes)
+        for cache in (self._interfaces, self._with_egress, self._balancer):
+            cache.keep_only(named)
         return wanted
+
+    def _lay_out_network(
+        self, node: Desired, network: DesiredNetwork, attached: Collection[DesiredSandbox], underlay_mtu: int
+    ) -> tuple[Layout, _Segment]:
+        """Return one network's own objects. `node` has neither networks nor sandboxes."""
+        part, name = Layout(), network_name(network.id)
+        mtu, route_mtu = interface_mtus(node, network, underlay_mtu)
+        part.networks[name] = NetworkLinks(
+            network.vni,
+            network.port,
+            node.address,
+            mtu,
+            checksum=not network.encrypted,
+            bound=network.binds_plain or (network.encrypted and not network.plain),
+            plain_port=network.plain.port if network.plain else 0,
+            is_ingress=network.mesh is not None,
+            has_lanes=bool(network.lanes),
+        )
+        own = frozenset(_own_addresses(attached, network.id))
+        part.forwards[name] = self._forwards[network.id].of(network, own)
+        if network.is_preparing:
+            part.forwards[name] = {ip: e._replace(via=Via.PLAIN) for ip, e in part.forwards[name].items()}
+        if network.mesh is not None:
+            part.filters[name] = _ingress_filters(attached, network.id, network.mesh)
+        if network.encrypted:
+            made = self._sas.setdefault(network.id, SaCache(self._pause)).of(node, network)
+            part.sas = {sa.id: sa for sa in made}
+            part.policies = {policy.id: policy for policy in policies(node, network)}
+        return part, _Segment(network.subnets, mtu, route_mtu)
+
+    def _add_egress(
+        self, wanted: Layout, named: Mapping[str, DesiredSandbox], pool: EgressPool, mtu: int
+    ) -> None:
+        """Add the egress bridge to `wanted`, and an egress interface to each of these sandboxes."""
+        others = {name: wanted.sandboxes[name] for name in named}
+        if ipv6 := has_ipv6(chain.from_iterable(others.values())):
+            mtu = max(mtu, MIN_TASK_MTU_V6)  # or the kernel would delete the IPv6 addresses
+        bridge = gateway(pool.subnets, mtu, ipv6=ipv6)
+        wanted.egress = replace(bridge, gated=True, vxlan_port=pool.vxlan_port) if pool.gated else bridge
+        gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
+        opened = {name for name, each in named.items() if uses_open_range(name, each, pool)}
+        for name, own in assign_addresses(others, pool, opened).items():
+            wanted.sandboxes[name] = self._with_egress.of(name, named[name], others[name], own, gateways, mtu)
 
     def _balancers(self, desired: Desired, links: Mapping[str, tuple[Interface, ...]]) -> dict[str, Balancer]:
         """Return the load balancer of each sandbox that uses the resolver, by sandbox name.
@@ -199,9 +246,7 @@ class LayoutCache:
             if (key := " ".join(ids)) not in shared:
                 shared[key] = self._virtuals.of(key, [virtuals.get(id_, ()) for id_ in ids])
             if sandbox.uses_resolver:
-                balancers[name] = Balancer(
-                    shared[key], sandbox.ports, _return_path(sandbox, links[name], ingress)
-                )
+                balancers[name] = self._balancer.of(name, sandbox, shared[key], links[name], ingress)
         self._virtuals.keep_only(shared)
         return balancers
 
@@ -222,19 +267,10 @@ def _return_path(sandbox: DesiredSandbox, links: Collection[Interface], ingress:
     return None
 
 
-def _lay_out_sandboxes(
-    sandboxes: Collection[DesiredSandbox],
-    subnets: Mapping[str, tuple[str, ...]],
-    mtus: Mapping[str, tuple[int, int]],
-    pool: EgressPool | None,
-    underlay_mtu: int,
-) -> Layout:
-    """Return a layout with only the sandboxes' interfaces and the egress bridge."""
-    wanted = Layout(sandboxes={sandbox_name(each.id): interfaces(each, subnets, mtus) for each in sandboxes})
-    if any(sandbox.egress for sandbox in sandboxes):
-        assert pool is not None, "a sandbox has egress, but there is no egress pool"
-        _add_egress(wanted, sandboxes, pool, underlay_mtu)
-    return wanted
+def _balancer(
+    sandbox: DesiredSandbox, virtuals: tuple[VirtualIp, ...], links: Collection[Interface], ingress: str
+) -> Balancer:
+    return Balancer(virtuals, sandbox.ports, _return_path(sandbox, links, ingress))
 
 
 def _ingress_filters(
@@ -252,43 +288,33 @@ def _ingress_filters(
     return {VXLAN: tunnel_filter(local, mesh), **ports}
 
 
-def _add_egress(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: EgressPool, mtu: int) -> None:
-    """Add the egress bridge to `wanted`, and an egress interface to each sandbox that asks for one."""
-    names = {sandbox_name(sandbox.id): sandbox for sandbox in sandboxes if sandbox.egress}
-    others = {name: wanted.sandboxes[name] for name in names}
-    if ipv6 := any(map(has_ipv6, others.values())):
-        mtu = max(mtu, MIN_TASK_MTU_V6)  # or the kernel would delete the IPv6 addresses
-    bridge = gateway(pool.subnets, mtu, ipv6=ipv6)
-    wanted.egress = replace(bridge, gated=True, vxlan_port=pool.vxlan_port) if pool.gated else bridge
-    gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
-    for name, addresses in assign_addresses(
-        others, pool, [name for name, each in names.items() if uses_open_range(name, each, pool)]
-    ).items():
-        mac, through = egress_mac(addresses), gateways[: len(addresses)]
-        interface = Interface(EGRESS, addresses, mac, mtu, gateways=through)
-        if names[name].foreign:
-            # A runtime that holds a port forwards it itself if it provides the default route.
-            ports = {e.target for e in names[name].host_ports if e.protocol == "udp" and not e.is_held}
-            interface = replace(interface, name=FOREIGN_EGRESS, udp_ports=tuple(sorted(ports)))
-        wanted.sandboxes[name] = (*others[name], interface)
-
-
-def interfaces(
-    sandbox: DesiredSandbox, subnets: Mapping[str, tuple[str, ...]], mtus: Mapping[str, tuple[int, int]]
+def _with_egress(
+    sandbox: DesiredSandbox,
+    others: tuple[Interface, ...],
+    addresses: tuple[str, ...],
+    gateways: tuple[str, ...],
+    mtu: int,
 ) -> tuple[Interface, ...]:
-    """Return a sandbox's interfaces in order. One that is unplugged or on an unknown network has MTU 0.
+    """Return a sandbox's `others` interfaces, followed by its egress interface."""
+    interface = Interface(EGRESS, addresses, egress_mac(addresses), mtu, gateways=gateways[: len(addresses)])
+    if sandbox.foreign:
+        # A runtime that holds a port forwards it itself if it provides the default route.
+        ports = {e.target for e in sandbox.host_ports if e.protocol == "udp" and not e.is_held}
+        interface = replace(interface, name=FOREIGN_EGRESS, udp_ports=tuple(sorted(ports)))
+    return *others, interface
 
-    `mtus` has the result of `interface_mtus` by network name.
-    """
+
+def _interfaces(sandbox: DesiredSandbox, segments: Iterable[_Segment | None]) -> tuple[Interface, ...]:
+    """Return a sandbox's interfaces in order. One that is unplugged or on an unknown network has MTU 0."""
     joined = []
-    for endpoint in (*sandbox.endpoints, *sandbox.unplugged):
+    for endpoint, segment in zip(sandbox.endpoints + sandbox.unplugged, segments, strict=True):
         name = network_name(endpoint.network_id)
+        subnets, mtu, route_mtu = segment or _Segment((), 0, 0)
         own = {subnet_of(address) for address in endpoint.addresses}
         versions = {":" in each for each in own}
-        routes = tuple(
-            sorted({e for e in subnets.get(endpoint.network_id, ()) if (":" in e) in versions} - own)
-        )
-        mtu, route_mtu = mtus[name] if name in mtus and endpoint not in sandbox.unplugged else (0, 0)
+        routes = tuple(sorted({e for e in subnets if (":" in e) in versions} - own))
+        if endpoint in sandbox.unplugged:
+            mtu = route_mtu = 0
         interface = Interface(name, endpoint.addresses, endpoint.mac, mtu, routes, route_mtu=route_mtu)
         if sandbox.foreign:
             link = spare_name(endpoint.id or sandbox.id) if endpoint.is_spare else endpoint.interface

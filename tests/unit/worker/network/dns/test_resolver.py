@@ -31,7 +31,7 @@ from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.dns import forwarder, resolver, server, upstream
 from swarmnet.worker.network.dns.early_answers import Sockets
 from swarmnet.worker.network.dns.host_config import HostFiles
-from swarmnet.worker.network.dns.naming import build_view
+from swarmnet.worker.network.dns.naming import Views
 from swarmnet.worker.network.dns.poller import Poller
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.dns.saved_views import SavedViews, load
@@ -234,7 +234,7 @@ async def test_task_without_a_network_resolves_itself_and_its_extra_hosts(host: 
     task = types.Task(meta=types.Meta(id=TASK), slot=1, spec=spec)
     assigned = dispatcher.AssignedTask(task=task, service_name="App")
     _, tasks = split_assignment(dispatcher.Assignment(tasks=[assigned]))
-    await host.resolvers.serve({TASK: build_view(tasks.tasks[TASK].sandbox, {}, {})})
+    await host.resolvers.serve(Views().of([tasks.tasks[TASK].sandbox], {}, {}, {}))
     assert list(map(host.ask, ("db.example", "me", "app.1"))) == ["192.0.2.1", "127.0.1.1", "127.0.1.1"]
 
 

@@ -11,7 +11,7 @@ from swarmnet.core.network.keys.derivation import esp_key
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.assignment import split_assignment
-from swarmnet.worker.network.desired_state import desired_networks
+from swarmnet.worker.network.desired_state import DesiredNetworks
 from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.keys.scopes import parse_scopes
 
@@ -53,7 +53,7 @@ def with_pair_secret(assigned: dispatcher.Assignment) -> set[str]:
     network, _ = split_assignment(assigned)
     keys = network.keys
     assert network.key_errors == {}
-    networks = desired_networks(network, keys, {"net": ()}, {"net": NetworkGroups("net", ())})
+    networks = DesiredNetworks().of(network, keys, {"net": ()}, {"net": NetworkGroups("net", ())})
     desired = Desired("w1", 1, "192.0.2.1", networks, pair_key=KEYS["w1"])
     made, peers = {sa.fingerprint for sa in layout(desired, 1500).sas.values()}, set()
     secret = keys["net"].live[0].secret

@@ -7,13 +7,14 @@ of other drivers on that bridge.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Final
 
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox, sandbox_name
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.firewall.egress import container_fallback_rules, container_rules
+from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.dns.resolver_alias import alias_table
 from swarmnet.worker.network.firewall.namespace_tables import FixedTable, NamespaceTables
@@ -30,13 +31,20 @@ class FixedTables:
 
     def __init__(self, tables: NamespaceTables) -> None:
         self._tables = tables
+        self._quotas = ResultCache(_quota)
         self._open: set[str] = set()
         """The names of Docker's containers that are known to have no restrictions."""
 
     def update(self, desired: Desired, built: Mapping[str, tuple[Interface, ...]], host: Netlink) -> None:
         """Give the sandboxes that are `built` their tables."""
         sandboxes = {name: each for each in desired.sandboxes if (name := sandbox_name(each.id)) in built}
-        wanted = {name: own for name, each in sandboxes.items() if (own := list(_of(each, built[name])))}
+        self._quotas.keep_only(sandboxes)
+        wanted: dict[str, list[FixedTable]] = {}
+        for name, sandbox in sandboxes.items():
+            if quota := self._quotas.of(name, built[name], sandbox.foreign is None):
+                wanted[name] = [quota]
+            if sandbox.foreign and sandbox.foreign.has_resolver_aliases and (aliases := alias_table()):
+                wanted.setdefault(name, []).append(aliases)
         dockers = {
             name: each for name, each in sandboxes.items() if each.foreign and each.foreign.has_gateway_bridge
         }
@@ -61,11 +69,9 @@ class FixedTables:
         return name in self._open
 
 
-def _of(sandbox: DesiredSandbox, interfaces: tuple[Interface, ...]) -> Iterator[FixedTable]:
-    if quota := quota_rules(interfaces, narrow=sandbox.foreign is None):
-        yield FixedTable("neighbour quota", quota, is_required=False)
-    if sandbox.foreign and sandbox.foreign.has_resolver_aliases and (aliases := alias_table()):
-        yield aliases
+def _quota(interfaces: tuple[Interface, ...], narrow: bool) -> FixedTable | None:
+    rules = quota_rules(interfaces, narrow=narrow)
+    return FixedTable("neighbour quota", rules, is_required=False) if rules else None
 
 
 @lru_cache(4)

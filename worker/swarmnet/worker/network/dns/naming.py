@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_address
 
+from swarmnet.api.v1.types_pb2 import Network
 from swarmnet.core.ids import service_mark
+from swarmnet.core.network.access import access_of
 from swarmnet.core.network.dns_names import (
     UNCONNECTED_ADDRESS,
     Address,
@@ -13,19 +15,43 @@ from swarmnet.core.network.dns_names import (
     Zone,
 )
 from swarmnet.core.network.extra_hosts import host_pairs
+from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import ip_of
-from swarmnet.worker.network.desired_state import access_of_sandbox
+from swarmnet.worker.network.desired_state import networks_of
 from swarmnet.worker.network.interface import AssignedNetwork, Sandbox
 
 
+class Views:
+    """The view of each sandbox, which is kept until the sandbox or one of its networks changes."""
+
+    def __init__(self) -> None:
+        self._cache = ResultCache(build_view)
+
+    def of(
+        self,
+        sandboxes: Iterable[Sandbox],
+        networks: Mapping[str, AssignedNetwork],
+        zones: Mapping[str, Zone],
+        gateways: Mapping[str, str],
+    ) -> dict[str, View]:
+        """Return the views by sandbox id, which is also the key of `gateways`."""
+        views = {}
+        for each in sandboxes:
+            own = {e.network_id: zones[e.network_id] for e in each.endpoints if e.network_id in zones}
+            joined = networks_of(each, networks)
+            views[each.id] = self._cache.of(each.id, each, joined, own, gateways.get(each.id, ""))
+        self._cache.keep_only(views)
+        return views
+
+
 def build_view(
-    sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones: Mapping[str, Zone], gateway: str = ""
+    sandbox: Sandbox, joined: Sequence[Network | None], zones: Mapping[str, Zone], gateway: str = ""
 ) -> View:
-    """Return the names that a sandbox can resolve. Both mappings are keyed by network id."""
-    access = access_of_sandbox(sandbox, networks)
+    """Return the names that a sandbox can resolve, given its `networks_of` and their zones by id."""
+    access = access_of(joined)
     own = tuple(ip_of(address) for each in sandbox.endpoints[:1] for address in each.addresses)
     # The subnets of a lost network are unknown, so its DNS server would pass for an outside one.
-    may_leak = bool(sandbox.dns_servers) and any(e.network_id not in networks for e in sandbox.endpoints)
+    may_leak = bool(sandbox.dns_servers) and any(each is None for each in joined)
     return View(
         sandbox.hostname,
         own or (UNCONNECTED_ADDRESS,),

@@ -7,7 +7,7 @@ and no other container could then reach a new neighbour.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cache, lru_cache, partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -34,13 +34,8 @@ def table_size(version: int) -> int:
 
 def quota_rules(interfaces: tuple[Interface, ...], *, narrow: bool) -> RuleSet | None:
     """Return a sandbox's neighbour quota, if its on-link subnets are large enough to need one."""
-    return _quota(interfaces, narrow, table_size(4), table_size(6))
-
-
-@lru_cache(4096)
-def _quota(interfaces: tuple[Interface, ...], narrow: bool, size_v4: int, size_v6: int) -> RuleSet | None:
     subnets = [subnet for e in interfaces for subnet in on_link(e.addresses, e.routes, narrow=narrow)]
-    return neighbour_quota(subnets, {4: size_v4, 6: size_v6})
+    return neighbour_quota(subnets, {4: table_size(4), 6: table_size(6)})
 
 
 def limit_settings(sysctl: Path = SYSCTL) -> Iterator[Setting]:

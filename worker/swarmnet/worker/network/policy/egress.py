@@ -74,6 +74,8 @@ class _Task:
     in_use_until: float = 0.0
     log_at: float = 0.0
     changes: int = 0
+    off_at: tuple[Interface, ...] | None = None
+    """The interfaces with which it was last seen in mode `off`."""
 
 
 _Change: TypeAlias = tuple[_Task, EgressPolicy, Link]
@@ -116,8 +118,11 @@ class EgressEnforcer:
         running, fresh = list[_Change](), list[_Change]()
         for sandbox in filter(_is_task, wanted):
             name = sandbox_name(sandbox.id)
-            if not (link := _link_of(built.get(name, ()))):
-                if (task := self._tasks.get(name)) and task.link_index:
+            task, interfaces = self._tasks.get(name), built.get(name, ())
+            if task and task.off_at is interfaces and task.table is None and sandbox.egress_policy is None:
+                continue
+            if not (link := _link_of(interfaces)):
+                if task and task.link_index:
                     self._tables.of(name).disown(_KIND)
                     task.link_index = 0
                 continue
@@ -125,6 +130,7 @@ class EgressEnforcer:
             task = self._task(name)
             if sandbox.egress_policy is None:
                 self._turn_off(task, link)
+                task.off_at = interfaces
             elif not self._is_in_force(task, sandbox.egress_policy, link):
                 (fresh if is_fresh else running).append((task, sandbox.egress_policy, link))
         self._knows_all_tasks = True

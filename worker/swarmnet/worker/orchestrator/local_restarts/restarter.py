@@ -17,6 +17,7 @@ import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
+from swarmnet.core.differences import changed_keys
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment
 from swarmnet.worker.orchestrator.local_restarts.history import MIN_DELAY_S, History
@@ -56,6 +57,8 @@ class Restarter:
         self._withheld: dict[str, float] = {}
         """When each task whose end is withheld may start; infinite while its storage is being examined."""
         self._obstacles: dict[str, str] = {}
+        self._settled: dict[str, TaskStatus] = {}
+        """The reviewed statuses of live tasks. Only another status can change their histories."""
         self.due: frozenset[str] = frozenset()
         """The ids of the tasks to start in this pass."""
 
@@ -74,8 +77,12 @@ class Restarter:
         if self._not_before is None:
             self._not_before = now + self._wait_s
         self._withheld, self._obstacles = {}, {}
-        for task_id, assigned in assignment.tasks.items():
-            if (status := known.get(task_id)) is None or not _is_kept_running(assigned.task):
+        for task_id in self._settled.keys() - assignment.tasks.keys():
+            del self._settled[task_id]
+        for task_id in changed_keys(known, self._settled):
+            status, assigned = known[task_id], assignment.tasks.get(task_id)
+            self._settled.pop(task_id, None)
+            if assigned is None or not _is_kept_running(assigned.task):
                 continue
             saved = self._histories.get(task_id)
             # Without a history, an earlier worker may have reported the end.
@@ -86,6 +93,8 @@ class Restarter:
                     self._review_end(assigned, status, history, assignment.blobs)
                 if task_id not in self._withheld and not history.was_reported:
                     history = replace(history, was_reported=True)
+            else:
+                self._settled[task_id] = status
             if history is not saved:
                 self._histories.put(task_id, history)
         _cancel_except(self._checks, self._withheld.keys() | self._obstacles.keys())

@@ -52,10 +52,11 @@ def hide_new_directories(state_dir: Path, own: Collection[Path], before: Hidden)
     if not (task_ids := set(os.listdir(folder)) if folder.is_dir() else set()):
         return {}
     wanted = frozenset(each for each in private.directories(own) if _SCRATCH.isdisjoint(each.parents))
-    if task_ids == before.keys() and all(each is None or wanted <= each for each in set(before.values())):
-        return before
-    after = {}
-    for task in taskdir.directories(state_dir):
+    complete = {each for each in set(before.values()) if each is None or wanted <= each}
+    after = {id_: each for id_, each in before.items() if id_ in task_ids and each in complete}
+    for task in (taskdir.directory(state_dir, id_) for id_ in sorted(task_ids - after.keys())):
+        if not task.path.is_dir():
+            continue
         if task.task_id in before:
             hidden = before[task.task_id]
         elif (status := task.status()).state in ("", "starting") and not status.init:
