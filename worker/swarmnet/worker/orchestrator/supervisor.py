@@ -124,6 +124,8 @@ class Run:
 
     def report(self, event: Event) -> None:
         before, self.life = self.life, lifecycle.step(self.life, event)
+        if self.life is before:
+            return
         if (status := self.life.status) != before.status:
             state = types.TaskState.Name(status.state)
             log.info("task changed", task=self.task_id, state=state, message=status.message)

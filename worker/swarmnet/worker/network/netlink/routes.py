@@ -18,9 +18,10 @@ _TO, _LINK = 1, 4
 def list_destinations(netlink: Netlink, but: int = 0) -> set[str]:
     """Return the destination subnets of all routes, except default routes and those via link `but`."""
     read, link = Reader(_HEADER, _TO, _LINK), but.to_bytes(4, sys.byteorder)
-    return {
-        f"{address_text(to)}/{length}"
+    distinct = {  # every link has the same IPv6 routes, and formatting one is slow
+        (bytes(to), length)
         for family in (AF_INET, AF_INET6)
         for _, length, _, to, over in map(read, netlink.dump(_GET, _HEADER.pack(family, 0, 0)))
         if length and to and over != link
     }
+    return {f"{address_text(to)}/{length}" for to, length in distinct}
