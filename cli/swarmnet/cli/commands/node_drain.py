@@ -120,6 +120,8 @@ class Drain:
             _replacement(later, self._cut_off) if first.slot and not is_job(first.spec) else (_Move.DONE, "")
         )
         if (here := next(filter(self._is_here, tasks), None)) is None:
+            if first.spec.stateful and self._node.drained_by_force:
+                return move, "; ".join(filter(None, ["may still be shutting down", text]))
             return move, text or "stopped"
         if here.unreachable and (here.spec.stateful or not here.unkillable):
             return _Move.FAILED, f"may still run: {here.message}"
@@ -146,7 +148,7 @@ def _replacement(tasks: list[types.Task], cut_off: Collection[str]) -> tuple[_Mo
             return _Move.FAILED, f"its replacement failed: {failed[-1].message}"
     elif (is_ended(new) and not new.host_fault) or new.unreachable:
         return _Move.FAILED, f"its replacement does not run: {new.message}"
-    elif not is_placed(new) and new.message and reason_of(new) != types.TASK_REASON_PREDECESSOR:
+    elif not is_placed(new) and (code := reason_of(new)) and code != types.TASK_REASON_PREDECESSOR:
         if new.spec.stateful and local_volumes(new.spec):
             return _Move.DONE, "stays with its data, and is stopped until the node is active"
         return _Move.DONE, f"its replacement is pending: {new.message}"

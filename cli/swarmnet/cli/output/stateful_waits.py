@@ -15,10 +15,10 @@ def is_waiting(task: types.Task) -> bool:
 
 def sibling_advice(service: str) -> str:
     """Return the advice for a drain or update that waits because other replicas are down."""
-    name = shlex.quote(service)
     return (
-        f"Bring back the replicas that are down; see `swarmnet service ps {name}`. If more may be down "
-        f"at once, run `swarmnet service update --detach --update-parallelism N {name}`."
+        f"Bring back the replicas that are down; see `swarmnet service ps {shlex.quote(service)}`. "
+        "If more may be down at once, run "
+        f"`swarmnet service update --detach --update-parallelism N {shlex.quote(service)}`."
     )
 
 

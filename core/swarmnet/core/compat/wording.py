@@ -62,6 +62,8 @@ def task_reason(task: types.Task) -> types.TaskReason.ValueType:
         return types.TASK_REASON_PREDECESSOR
     if task.message and task.state == types.TASK_STATE_NEW:  # from the allocator of a leader before 0.7.0
         return types.TASK_REASON_ADDRESS
+    if task.message and task.state == types.TASK_STATE_PENDING:  # from its scheduler
+        return types.TASK_REASON_NO_NODE
     return types.TASK_REASON_UNSPECIFIED
 
 

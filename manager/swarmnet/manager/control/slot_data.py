@@ -118,4 +118,4 @@ def slot_hint(state: State, task: types.Task) -> str:
 
 def _is_pending(task: types.Task) -> bool:
     """Report whether the scheduler has looked at the task and has not placed it."""
-    return task.state == types.TASK_STATE_PENDING and bool(task.message)
+    return task.state == types.TASK_STATE_PENDING and bool(reason_of(task))

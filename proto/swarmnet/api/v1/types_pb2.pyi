@@ -497,6 +497,8 @@ class _TaskReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskReason
     """PENDING: it waits because of a local volume. Since 0.7.0"""
     TASK_REASON_ADDRESS: _TaskReason.ValueType  # 6
     """NEW: it cannot get an address on one of its networks. Since 0.7.0"""
+    TASK_REASON_NO_NODE: _TaskReason.ValueType  # 7
+    """PENDING: no node can take it. Since 0.7.0"""
 
 class TaskReason(_TaskReason, metaclass=_TaskReasonEnumTypeWrapper):
     """The ordinary steps that a task's message can report."""
@@ -514,6 +516,8 @@ TASK_REASON_VOLUME: TaskReason.ValueType  # 5
 """PENDING: it waits because of a local volume. Since 0.7.0"""
 TASK_REASON_ADDRESS: TaskReason.ValueType  # 6
 """NEW: it cannot get an address on one of its networks. Since 0.7.0"""
+TASK_REASON_NO_NODE: TaskReason.ValueType  # 7
+"""PENDING: no node can take it. Since 0.7.0"""
 Global___TaskReason: _TypeAlias = TaskReason  # noqa: Y015
 
 class _StandIn:

@@ -91,3 +91,12 @@ def test_wait_says_why_a_stateful_task_still_serves(host, is_quorum):
     for advice in "Bring back", "--update-parallelism N web", "drain --force node-w1":
         assert (advice in result.err) == is_quorum
     assert (result.status, result.err.splitlines()[-1]) == (0, "web.1: stopped")
+
+
+def test_forced_drain_says_that_a_stateful_task_may_not_have_exited(host):
+    host.fake.answers["ListTasks"][0].tasks[0].spec.stateful = True
+    forced = node("w1", 1, availability=types.AVAILABILITY_DRAIN, drained_by_force=True)
+    host.fake.events.put(control.WatchEvent(index=1, node=forced))
+    host.fake.events.put(control.WatchEvent(index=1, task=task(1, types.TASK_STATE_ORPHANED)))
+    result = host.swarmnet(*DRAIN, "--force")
+    assert (result.status, result.err.splitlines()[-1]) == (0, "web.1: may still be shutting down")

@@ -70,7 +70,7 @@ def test_task_reason_follows_the_last_writer(reason, released):
     set_task_message(task, "any words", reason)
     assert reason_of(task) == reason
     task.message = "no suitable node"
-    assert reason_of(task) == types.TASK_REASON_UNSPECIFIED
+    assert reason_of(task) == types.TASK_REASON_NO_NODE
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_older_managers_additions_are_recognized():
 def test_older_leaders_message_on_a_new_task_means_that_it_lacks_an_address():
     assert reason_of(types.Task(state=types.TASK_STATE_NEW, message="full")) == types.TASK_REASON_ADDRESS
     assert not reason_of(types.Task(state=types.TASK_STATE_NEW))
-    assert not reason_of(types.Task(state=types.TASK_STATE_PENDING, message="full"))
+    assert not reason_of(types.Task(state=types.TASK_STATE_FAILED, message="full"))
 
 
 def test_key_reasons_keep_their_released_values():

@@ -56,7 +56,7 @@ def is_evicted(task: types.Task) -> bool:
 def is_stalled(task: types.Task, in_slot: Sequence[types.Task]) -> bool:
     """Report whether a slot's new task lacks an address, or follows a failed one."""
     has_failed = any(each.state in EXITED and not (each.eviction or each.host_fault) for each in in_slot[-2:])
-    return has_failed or (task.state == types.TASK_STATE_NEW and bool(task.message) and not task.after)
+    return has_failed or (reason_of(task) == types.TASK_REASON_ADDRESS and not task.after)
 
 
 def start_limit_s(spec: types.ServiceSpec) -> float:
@@ -95,4 +95,4 @@ def _replaced_at(old: types.Task, in_slot: Sequence[types.Task]) -> float:
     if is_running(new):  # without a health check, it may not have connected yet
         return min(limit, seconds(new.started_at) + UPDATE_MONITOR_S)
     is_delayed = reason_of(new) in (types.TASK_REASON_PREDECESSOR, types.TASK_REASON_RESTART_DELAY)
-    return limit if is_placed(new) or is_delayed or not new.message else 0.0
+    return limit if is_placed(new) or is_delayed or not reason_of(new) else 0.0
