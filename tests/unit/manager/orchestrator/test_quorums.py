@@ -101,6 +101,7 @@ def test_update_stops_no_member_while_another_is_down(is_global, lose):
     world.update("kv")
     world.settle()
     assert world.processes("kv")[:2] == world.starts[:2]
+    assert "3 is down" in world.state.get(types.Service, "svc-kv").update_status.postponed
     world.reconnect("w3")
     world.set_node("w3", availability=ACTIVE)
     world.settle()
@@ -120,8 +121,11 @@ def database_and_client(**client):
     return world, world.hosts["w2"]
 
 
-def test_database_stops_once_its_client_runs_elsewhere():
+@pytest.mark.parametrize("is_updated", [False, True])
+def test_database_stops_once_its_client_runs_elsewhere(is_updated):
     world, other = database_and_client()
+    if is_updated:
+        world.update("db")
     other.starts_as = types.TASK_STATE_PREPARING
     pass_time(world, 100)
     assert waits(world, "db") == ["service app is still starting on another node"]

@@ -20,11 +20,13 @@ from swarmnet.core.orchestrator.slots.evictions import Room, Wait
 from swarmnet.core.orchestrator.slots.machine import Context
 from swarmnet.core.orchestrator.slots.nodes import host_fault, is_shutting_down
 from swarmnet.core.orchestrator.slots.updates import Slot
+from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_running, is_wanted
 from swarmnet.core.store.objects import copy_of
 from swarmnet.core.text.timestamps import seconds
 
 _REPORT_POLL_S: Final = 0.25
+_NO_NODE: Final = (types.TASK_REASON_VOLUME, types.TASK_REASON_NO_NODE)
 _MAX_NAMED: Final = 3
 
 
@@ -100,16 +102,25 @@ class UpdatePacer(_Pacer):
         delay_s = max(seconds(policy.delay), min(updates.monitor_s(policy), UPDATE_PACE_S))
         due = [at + delay_s for at, _ in census.since(Mark.UPDATED, self._now, delay_s)]
         most = budget.parallel(census.count(Mark.UPDATING) + len(due))
-        turn = budget.take((key for key in census.slots(Mark.OUTDATED) if key not in obstacles), most, most)
+        is_stateful = self._service.spec.stateful
+        # An evicted stateful task may still have clients, and its successor gets the new spec anyway.
+        skipped = {*obstacles, *(census.slots(Mark.MUST_LEAVE) if is_stateful else ())}
+        turn = budget.take((key for key in census.slots(Mark.OUTDATED) if key not in skipped), most, most)
         most_serving = self._sparing_last(budget, turn)
-        if (
-            turn and self._service.spec.stateful and not failures
-        ):  # tolerated failures would block it for good
+        if is_stateful and not failures:  # tolerated failures would block it for good
             most_serving = min(most_serving, budget.keeping_quorum())
-            if census.has(turn[0], Mark.SERVING) or any(e.unreachable for e in self._slot(turn[0]).tasks):
+            if census.highest(Mark.OUTDATED) and any(map(self._is_absent, census.slots(Mark.DOWN))):
                 postponed = postponed or self._explain_quorum(budget, updates.kind_of(self._service))
         chosen = budget.take(turn, most, most_serving)
         return Step(chosen, due=due if chosen == turn else due + budget.settling), postponed
+
+    def _is_absent(self, key: SlotKey) -> bool:
+        """Report whether a slot is down for another reason than its turn in the update."""
+        if not (self._census.has(key, Mark.UPDATING) or self._census.has(key, Mark.OUTDATED)):
+            return True
+        return any(
+            e.unreachable or reason_of(e) in _NO_NODE for e in filter(is_wanted, self._slot(key).tasks)
+        )
 
     def _sparing_last(self, budget: Budget, turn: Sequence[SlotKey]) -> float:
         """Return the limit for an update that only moves tasks, such as a new constraint."""
