@@ -8,14 +8,14 @@ _COMMAND_S: Final = 0.2
 _SECONDS: Final = {
     2: ("settle", "start", "boot", "files rm", "network rm", "service exclude", "shutdown", "stack redeploy"),
     4: ("disk avoided", "disk heal"),
-    5: ("node maintain", "node rejoin", "own dns", "service break", "service stall", "task sicken"),
+    5: ("node rejoin", "own dns", "service break", "service stall", "task sicken"),
     6: ("service crowd", "stack rename", "swarm unlock", "volume choose"),
     7: ("check", "root rotate", "node demote", "trial clients", "task fail"),
-    10: ("connections drain", "disk named"),
+    10: ("connections drain", "disk named", "node maintain"),
     12: ("first packet", "node drain", "service evict", "service roll", "block esp", "service forward"),
     15: ("service strand", "shutdown watched", "silent", "trial pacing", "trial placement"),
     20: ("block", "node promote", "swarm restore", "renumber"),
-    25: ("connections judge", "task hang"),
+    25: ("connections judge", "task hang", "drain beside", "drain twice"),
     40: ("disk fill", "fence", "service hopeless"),
     70: ("loss named", "node abandon", "unblock esp"),
 }

@@ -161,6 +161,7 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
     early += tuple((dice.randrange(min(rounds, 6)), each) for each in restart_drills.DRILLS)
     others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire, overlap, hand_over
     others += (repair_alone,) * (not model.setup.emulated)
-    others += tuple(dice.sample(volume_drills.DRILLS, 2))
+    others += tuple(dice.sample(volume_drills.DRILLS, dice.randint(1, 2)))
+    others += (volume_drills.keep_quorum,)
     others += tuple(sick_drills.choose(dice, model))
     return [*early, *((dice.randrange(rounds), each) for each in others)]

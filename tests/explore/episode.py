@@ -95,6 +95,7 @@ INVARIANTS: Final = (
     slots.tasks_restart_only_without_a_leader,
     slots.restarts_reach_the_managers,
     slots.successors_wait,
+    slots.commands_keep_the_quorum,
     slots.slots_find_their_data,
     slots.moves_are_reported,
     volumes.copies_keep_their_data,

@@ -39,6 +39,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     nodes,
     paths,
     power,
+    quorum,
     restarts,
     services,
     sickness,
@@ -60,7 +61,12 @@ _NOVELTY: Final = 3
 """The factor for the weight of an action that the plan has not used yet."""
 _HALVING_S: Final = 10
 """The time that an action must cost a plan for its weight to halve."""
-_DISPLACING: Final = (*volume_drills.DRILLS, *restart_drills.DRILLS, *sick_drills.DRILLS)
+_DISPLACING: Final = (
+    *volume_drills.DRILLS,
+    volume_drills.keep_quorum,
+    *restart_drills.DRILLS,
+    *sick_drills.DRILLS,
+)
 """The drills that may displace the workload."""
 
 

@@ -54,6 +54,12 @@ COUNTED = {
     ],
     "stalled-managers": ["stalled disks named", "read-only disks named", "updates beside sick hosts"],
     "sole-manager": ["stalled disks named", "full disks named"],
+    "quorum": [
+        "held tasks released",
+        "held tasks stopped by force",
+        "tasks held for silent nodes",
+        "stateful replacements judged",
+    ],
     "loss": ["lossy links named", "conditions judged"],
 }
 """What each plan must have judged. pytest-xdist deals them in pairs, so a short one follows a long one."""

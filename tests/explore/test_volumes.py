@@ -56,6 +56,7 @@ def test_copy_is_left_behind_until_it_is_used():
     [
         ("check", "service update sa --replicas=4"),
         ("node promote w1", "settle"),
+        ("service update sa --replicas=2", "node promote w1"),
         ("service rm sa; node update w1 --availability=drain", f"service create sb {DATABASE}"),
         ("node rejoin w1 evict; check; service rm sa", f"service create sb {DATABASE}"),
         ("swarm backup; service update sa --replicas=0; managers away; swarm restore m1", "check"),

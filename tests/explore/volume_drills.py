@@ -8,7 +8,7 @@ from typing import Final
 from tests.explore.actions.action import Dice
 from tests.explore.actions.containers import ending
 from tests.explore.actions.services import mount, new_volume
-from tests.explore.model.state import JOBS, SERVICES, Model
+from tests.explore.model.state import JOBS, SERVICES, SLOT, Model
 
 
 def _free(dice: Dice, model: Model, count: int) -> tuple[list[str], list[str]]:
@@ -103,6 +103,33 @@ def restore(dice: Dice, model: Model) -> Iterator[str]:
     yield "managers away"
     yield f"swarm restore {dice.pick(model.setup.manager_hosts)}{' --keep-workers' * dice.chance(0.5)}"
     yield from [f"volume choose {name}"] * stops
+
+
+def keep_quorum(dice: Dice, model: Model) -> Iterator[str]:
+    """Drain a stateful service's host while another is drained or silent, or while an update runs."""
+    (name,), lines = _free(dice, model, 1)
+    first = dice.pick(model.setup.remote_workers)
+    second = dice.pick(set(model.setup.workers) - {first})
+    words = f"--network=name={dice.pick(model.networks)} --stateful --allow-from=* --check-port"
+    create = f"service create {name} {words} --update-parallelism={dice.pick([1, 1, 1, 2])}"
+    update = f"service update {name} --force"
+    manager = dice.pick(model.setup.manager_hosts)
+    restart = f"kill {manager} manager", f"start {manager} manager"  # a new leader must count the same slots
+    yield from lines
+    if dice.chance(0.3):
+        yield from (f"service rm {e}" for e, one in model.services.items() if one.is_pinned and e != name)
+        yield from (f"{create} --replicas=3", "check")
+        yield from dice.sample([update, f"node update {second} --availability=drain"], 2)
+        yield from (*restart, "settle", f"node update {second} --availability=active")
+        return
+    replicas, suffix = dice.pick([(3, ""), (3, ""), (4, f"-{SLOT}")])  # two of four share a host
+    yield from (f"{create} --replicas={replicas} {mount(new_volume(model) + suffix)}", "check")
+    if dice.chance(0.4):
+        yield dice.pick([f"kill {first} worker", f"power-off {first}"])
+        yield f"drain beside {first} {second} {dice.pick([2, 2, 35])}"  # other evictions give up after 30 s
+    else:
+        yield f"drain twice {first} {second} {dice.pick(['resume', 'force'])}"
+    yield from (update, *restart) if model.setup.managers == 1 else (restart[0], update)
 
 
 DRILLS: Final = redeploy, inherit, share, come_back, reboot, restore

@@ -75,8 +75,7 @@ class Maintain(Action):
     def perform(self, swarm: Swarm, host: str, force: str = "") -> None:
         from tests.explore.driver import absences
 
-        drain = f"node update {host} --availability=drain {force}"
-        absences.await_departure(swarm, host, swarm.model.services, drain)
+        absences.drain(swarm, host, force=bool(force))
         swarm.command("node", "update", host, "--availability=active")
 
 
@@ -99,6 +98,5 @@ class Exclude(Action):
     def perform(self, swarm: Swarm, name: str, host: str) -> None:
         from tests.explore.driver import absences
 
-        rule = f"node.hostname!={host}"
-        absences.await_departure(swarm, host, [name], f"service update -d {name} --constraint-add={rule}")
-        swarm.command("service", "update", "-d", name, f"--constraint-rm={rule}")
+        absences.exclude(swarm, name, host)
+        swarm.command("service", "update", "-d", name, f"--constraint-rm=node.hostname!={host}")

@@ -81,6 +81,8 @@ class Promote(Action):
         require(host in setup.remote_workers and host != setup.behind_router and not setup.soak)
         require(all(each.host != host for each in model.containers.values()))
         require(not model.drained and all(e.volume for e in model.services.values() if e.stateful))
+        # The host may have more of a service's slots than may be down, and would then stay a worker.
+        require(not any(e.stateful and 0 < e.parallelism < e.replicas for e in model.services.values()))
         model.drained[host] = True  # it gives up its networks
         model.changes.drained.add(host)
         model.changes.evicted.add(host)

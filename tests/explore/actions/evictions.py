@@ -25,6 +25,7 @@ def _draw_crowd(dice: Dice, model: Model, host: str) -> tuple[str, list[str]]:
     words += (
         f" --replicas={dice.randint(1, 3)} --update-order={order} --update-parallelism={dice.randint(0, 2)}"
     )
+    words += " --stateful" * (order == "stop-first" and dice.chance(0.4, "stateful"))
     key = dice.pick(each for each in PORT_KEYS if not model.publisher(each)[0])  # so that it has clients
     words += f" --publish=published={key.number},protocol={key.protocol},target=80,mode=ingress,"
     words += "client-address=default,from=any,host-ip=any"

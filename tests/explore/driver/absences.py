@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from tests.explore.driver import volumes, waits
+from tests.explore.driver import quorum, volumes, waits
 from tests.explore.driver.swarm import Swarm
 from tests.explore.model.slots import running_during_silence
+from tests.explore.model.state import Placement
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -49,23 +50,35 @@ def _miscounts(swarm: Swarm, name: str, silent: set[str]) -> Iterator[str]:
             yield from _missing_advice(swarm, name, host)
 
 
-def await_departure(swarm: Swarm, host: str, names: Iterable[str], command: str) -> None:
-    """Run a command that bars these services from a host. Wait until they have left, or wait for it."""
-    present = {each.owner for each in swarm.settle().endpoints if each.host == host}.intersection(names)
-    if "--availability=drain" in command:
-        volumes.vacate(swarm, host, *command.split())
+def drain(swarm: Swarm, host: str, *, force: bool) -> None:
+    """Drain a worker. Wait until each task has left, waits for the host, or is held for its quorum."""
+    before, names = swarm.settle(), swarm.model.services
+    command = "node", "update", host, "--availability=drain"
+    if force:
+        volumes.vacate(swarm, host, *command, "--force")
+        quorum.await_forced(swarm, host)
     else:
-        swarm.command(*command.split())
-    force = "--force" in command
+        with quorum.stopping_last(swarm, host):
+            volumes.vacate(swarm, host, *command)
+            quorum.await_drain(swarm, quorum.remainders(swarm, before, names, [host]), [host])
+    _await_advice(swarm, before, host, [e for e in names if names[e].waits_for_drained(force=force)])
 
-    def problems() -> list[str]:
-        waiting = {each for each in present if swarm.model.services[each].waits_for_drained(force=force)}
-        # An update stops at the first slot that waits, so the service's other slots may still run.
-        staying = (e for e in swarm.journal.alive() if e.host == host and e.slot.service in present - waiting)
-        unexplained = [text for name in waiting for text in _missing_advice(swarm, name, host)]
-        return [*(f"{each} still runs" for each in staying), *unexplained]
 
-    waits.until_none(swarm, "stateful_slots_wait", problems)
+def exclude(swarm: Swarm, name: str, host: str) -> None:
+    """Bar a pinned service from a host. Wait until the update has stopped as many tasks as it may."""
+    before = swarm.settle()
+    swarm.command("service", "update", "-d", name, f"--constraint-add=node.hostname!={host}")
+    quorum.await_rest(swarm, quorum.remainders(swarm, before, [name], [host]), [host])
+    _await_advice(swarm, before, host, [name])
+
+
+def _await_advice(swarm: Swarm, before: Placement, host: str, names: Iterable[str]) -> None:
+    waiting = {each.owner for each in before.endpoints if each.host == host}.intersection(names)
+    waits.until_none(
+        swarm,
+        "stateful_slots_wait",
+        lambda: [e for name in waiting for e in _missing_advice(swarm, name, host)],
+    )
 
 
 def _missing_advice(swarm: Swarm, name: str, host: str) -> Iterator[str]:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
-from tests.explore.driver import requests, volumes, waits
+from tests.explore.driver import quorum, requests, volumes, waits
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.visitor import is_running, tasks_of, visitor
@@ -27,7 +27,8 @@ def drain(swarm: Swarm, host: str) -> dict[str, int]:
     moving = [name for name, each in swarm.model.services.items() if each.replicas]
 
     def change() -> None:
-        volumes.vacate(swarm, host, "node", "update", host, "--availability=drain", "--wait")
+        with quorum.stopping_last(swarm, host):
+            volumes.vacate(swarm, host, "node", "update", host, "--availability=drain", "--wait")
         staying = [f"{each} still runs" for each in swarm.journal.alive() if each.host == host]
         require_none("drains_are_awaited", [*staying, *_unmoved(swarm, host, moving)])
 

@@ -21,11 +21,15 @@ class Journal:
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
         self._folder = folder
+        self.mount = (
+            f"--mount=type=bind,source={folder},target=/mnt,readonly"  # a writable one forbids extras
+        )
         self._listener = socket.create_server(str(folder / "socket"), family=socket.AF_UNIX)
         (folder / "socket").chmod(0o666)  # the tasks are not root
         self._lock = threading.Lock()
         self._runs: list[Run] = []
         self._open: dict[Run, socket.socket] = {}
+        self._ends: dict[Run, float] = {}
         self._finished: set[int] = set()
         self.removed: set[Copy] = set()
         """The copies that the operator has removed."""
@@ -35,7 +39,7 @@ class Journal:
         """Return the end of a `service create` command whose tasks report here, and then run the program."""
         data = f"{DATA_FOLDER}/writers {'ro' if service.readonly else 'rw'} {service.volume}"
         return [
-            f"--mount=type=bind,source={self._folder},target=/mnt,readonly",  # a writable one forbids extras
+            self.mount,
             f"--env=SLOT={name} {service.serial} {{{{.Task.Slot}}}}",
             "--env=NODE={{.Node.Hostname}} {{.Node.ID}}",
             f"--env=DATA={data if service.volume else ''}",
@@ -52,6 +56,12 @@ class Journal:
         with self._lock:
             self._close_ended()
             return list(self._open)
+
+    def ends(self) -> dict[Run, float]:
+        """Return when each process was first seen to have ended."""
+        with self._lock:
+            self._close_ended()
+            return dict(self._ends)
 
     def finish(self, job: Service) -> None:
         """Let the job's tasks complete, also those that start later."""
@@ -81,7 +91,7 @@ class Journal:
 
     def clear(self) -> None:
         with self._lock:
-            self._runs, self._finished, self.removed = [], set(), set()
+            self._runs, self._ends, self._finished, self.removed = [], {}, set(), set()
 
     def _serve(self) -> None:
         while True:
@@ -118,3 +128,4 @@ class Journal:
             with suppress(BlockingIOError):
                 sock.recv(1, socket.MSG_DONTWAIT)
                 self._open.pop(run).close()
+                self._ends[run] = time.monotonic()

@@ -107,6 +107,38 @@ def updates_keep_their_pace(trial: Trial) -> Waits:
         trial.check(f"{order}, not an overlap of {gap_s:.1f} s", (gap_s > 0) == (order == "start-first"))
 
 
+def updates_keep_the_quorum(trial: Trial) -> Waits:
+    """An update begins with the slot that is down, and stops no other while that one is down again."""
+    journal, slot = trial.swarm.journal, trial.dice.randint(2, 3)
+    name = trial.create(
+        f"--stateful --replicas=3 --restart-delay=1h --update-delay=1h {journal.mount}",
+        "until [ -e /mnt/sick-$SWARMNET_TASK_ID ]; do sleep 0.3; done; sleep 0.5; exit 1",
+    )
+    yield from trial.runs(name, 3)
+    others = {each.meta.id for each in trial.tasks(name) if each.slot != slot}
+
+    def fail() -> Waits:
+        journal.mark_sick(*trial.running(name) - others)
+        return trial.until(f"slot {slot} to fail", lambda: trial.running(name) == others)
+
+    def is_postponed() -> bool:
+        trial.check("the other slots to keep their tasks", trial.running(name) == others)
+        return f"{name}.{slot}" in trial.update_status(name).postponed
+
+    yield from fail()
+    trial.update(name, "--force")
+    yield from trial.until(f"a new task only in slot {slot}", lambda: trial.running(name) > others)
+    yield from fail()  # after the monitor period, so the update counts no failure
+    trial.update(name, "--update-delay=0s")
+    yield from trial.rests(f"the update to wait for slot {slot}", is_postponed)
+    out = trial.swarm.attempt("status").out
+    trial.check(f"the update's wait in `status`: {out}", trial.update_status(name).postponed in out)
+    trial.update(name, "--force")
+    for each in trial.until("three new tasks", lambda: len(trial.running(name) - others) == 3):
+        trial.check("two tasks to run throughout", len(trial.running(name)) >= 2)
+        yield each
+
+
 def start_first_makes_room(trial: Trial) -> Waits:
     room = trial.dice.choice(["--replicas-max-per-node=1", "--publish=mode=host,published=8098,target=80"])
     options = (
@@ -156,6 +188,7 @@ def jobs_limit_concurrency(trial: Trial) -> Waits:
 
 
 SCRIPTS: Final = (
+    updates_keep_the_quorum,
     updates_keep_their_pace,
     failures_count_above_the_ratio,
     restarts_wait,

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.excuses import NEWS_S
+from tests.explore.model.quorum import most_empty_slots
 from tests.explore.model.restarts import restart_mistake
 from tests.explore.model.slots import Run, Succession, forbidden_overlaps, successions
 from tests.explore.model.state import JOBS
@@ -48,6 +50,16 @@ def successors_wait(evidence: Evidence) -> Iterator[str]:
     """A stateful slot never runs twice, and a stop-first slot never twice on one node."""
     for run in _new_runs(evidence):
         yield from (f"{run} started while {each} ran" for each in forbidden_overlaps(evidence.round, run))
+
+
+def commands_keep_the_quorum(evidence: Evidence) -> Iterator[str]:
+    """Drains and updates together empty at most --update-parallelism slots of a stateful service."""
+    round_ = evidence.round
+    for run in _new_runs(evidence):
+        if (most := most_empty_slots(round_, run)) < inf:
+            evidence.counts["stateful replacements judged"] += 1
+            if (empty := round_.models[0].services[run.slot.service].replicas - run.other_slots) > most:
+                yield f"{run} started while {empty} slots were empty"
 
 
 def slots_find_their_data(evidence: Evidence) -> Iterator[str]:

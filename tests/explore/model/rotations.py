@@ -33,8 +33,9 @@ def required(round_: Round) -> Iterator[Due]:
             )
         if step.line.startswith(_DEPARTURES):
             yield Due(GOSSIP, step.began, f"`{step.line}`")
-        # A promoted worker's tasks move first, and it then holds no network's key.
-        for host in () if step.model.promoted or earlier.faults else step.model.changes.evicted:
+        # A worker whose tasks have moved first holds no network's key.
+        has_moved = step.model.promoted or step.line.startswith("drain twice")
+        for host in () if has_moved or earlier.faults else step.model.changes.evicted:
             held = (e for e in tasks if e.host == host and e.owner not in earlier.replaced)
             for task in (each for each in held if earlier.spares(each.owner)):
                 yield from (Due(each, step.began, f"`{step.line}`") for each in _networks(round_, task))

@@ -1,0 +1,56 @@
+"""Drains that meet a stateful service of which some slots are down already."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tests.explore.actions.absences import AwaitSilence, Maintain
+from tests.explore.actions.action import Action, require_calm
+from tests.explore.model.state import Model, require
+
+if TYPE_CHECKING:
+    from tests.explore.driver.swarm import Swarm
+
+
+class DrainTwice(Action):
+    """`drain twice FIRST SECOND resume|force` drains two workers, and in the end activates both.
+
+    The second must keep the tasks that a quorum needs, until the first is active or its own drain is forced.
+    """
+
+    verb = "drain twice"
+
+    def expect(self, model: Model, first: str, second: str, how: str) -> None:
+        require_calm(model)
+        require(first != second and {first, second} < set(model.setup.workers) and not model.drained)
+        require(how in ("resume", "force"))
+        Maintain().expect(model, first)
+        Maintain().expect(model, second, "--force" * (how == "force"))
+
+    def perform(self, swarm: Swarm, first: str, second: str, how: str) -> dict[str, int]:
+        from tests.explore.driver import quorum
+
+        return quorum.drain_twice(swarm, first, second, force=how == "force")
+
+
+class DrainBesideSilence(Action):
+    """`drain beside SILENT HOST SECONDS` follows a fault that silences a worker, and drains another.
+
+    That host must keep the tasks that a quorum needs for so many seconds, and is then activated.
+    """
+
+    verb = "drain beside"
+
+    def expect(self, model: Model, silent: str, host: str, seconds: str) -> None:
+        require(silent != host and {silent, host} < set(model.setup.workers) and not model.drained)
+        require(float(seconds) >= 0)
+        AwaitSilence().expect(model, silent)
+        model.changes.drained.add(host)
+
+    def perform(self, swarm: Swarm, silent: str, host: str, seconds: str) -> dict[str, int]:
+        from tests.explore.driver import quorum
+
+        counts = AwaitSilence().perform(swarm, silent)
+        return counts | {
+            "tasks held for silent nodes": quorum.drain_beside(swarm, silent, host, float(seconds))
+        }
