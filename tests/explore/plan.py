@@ -221,7 +221,7 @@ class _Author:
     def add_round(self) -> None:
         """Append commands among up to two faults, which then end in any order."""
         dice = self.dice
-        kinds = [True] * dice.pick([0, 1, 1, 1, 2, 2]) + [False] * dice.pick([1, 2, 3, 4, 6, 8])
+        kinds = [True] * dice.pick([0, 1, 1, 1, 1, 1, 1, 2, 2, 2]) + [False] * dice.pick([1, 2, 3, 4, 6, 8])
         if any(kinds) and dice.chance(0.7):
             needs = (each(self.model) for each in (workload.called, workload.published))
             self._witnesses = {dice.pick(each) for each in needs if each}
