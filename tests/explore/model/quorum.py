@@ -1,4 +1,4 @@
-"""When a drain or an update may stop a stateful task (docs/volumes.md)."""
+"""When a drain or an update may stop a stateful task (docs/cluster.md, "Drain a node")."""
 
 from __future__ import annotations
 
