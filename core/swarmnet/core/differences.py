@@ -45,6 +45,13 @@ def changed_keys(these: Mapping[Key, Item], others: Mapping[Key, Item]) -> list[
     return [key for key in candidates if these[key] != others.get(key)]
 
 
+def share_equal(these: dict[Key, Item], others: Mapping[Key, Item]) -> None:
+    """Replace the values of `these` with the equal ones of `others`, so that later comparisons skip them."""
+    for key in list(compress(these, map(is_not, these.values(), map(others.get, these)))):
+        if these[key] == others.get(key):
+            these[key] = others[key]
+
+
 class Index(Generic[Item, Key]):
     """The items of a changing sequence, grouped by `key`."""
 
@@ -58,6 +65,8 @@ class Index(Generic[Item, Key]):
 
     def update(self, items: Sequence[Item]) -> set[Key]:
         """Replace the sequence, which must not be modified later. Return the keys whose items changed."""
+        if items is self._items:
+            return set()
         removed, added = removed_and_added(self._items, items)
         self._items, changed = items, set()
         for item in added:

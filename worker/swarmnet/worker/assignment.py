@@ -23,6 +23,7 @@ from swarmnet.core.network.dns_names import EndpointGroup
 from swarmnet.core.network.endpoints import KeptEndpoints
 from swarmnet.core.network.enforcement.egress import EgressPolicy
 from swarmnet.core.network.enforcement.rules import policy_of
+from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.leases import Grants
 from swarmnet.core.network.policy import Mode
 from swarmnet.core.orchestrator import service_egress
@@ -68,7 +69,7 @@ class _Services:
 
 
 class AssignmentCache:
-    """The networks and tasks of the last assignment. An unchanged one keeps its objects.
+    """The networks, keys and tasks of the last assignment. An unchanged one keeps its objects.
 
     They are parsed from their own bytes, because a submessage keeps its whole assignment's keys in memory.
     """
@@ -77,6 +78,7 @@ class AssignmentCache:
         self._services: dict[str, _Services] = {}
         self._networks = ResultCache(_network)
         self._tasks = ResultCache(_task)
+        self.keys = ResultCache(_keys)
 
     def networks(self, assigned: Iterable[dispatcher.AssignedNetwork]) -> dict[str, AssignedNetwork]:
         """Return the networks by id, and evict all others from the cache."""
@@ -116,7 +118,7 @@ def split_assignment(
     mesh_services = [id_ for id_, ports in ingress_ports.items() if not ports]
     converted = cache.tasks(assignment.tasks, ingress_ports)
     mesh_services += (each.task.service_id for each, _ in converted.values() if each.sandbox.is_mesh)
-    keys, key_errors = parse_scopes(assignment.keys)
+    keys, key_errors = cache.keys.of("", [each.SerializeToString() for each in assignment.keys])
     probes = assignment.cluster_version >= Feature.PATH_PROBES.since
     network = NetworkAssignment(
         assignment.node_id,
@@ -192,6 +194,10 @@ def split_attachments(assignment: dispatcher.Assignment) -> Attached:
     return Attached(
         grants, set(by_kind[dispatcher.TASK_KIND_COMMAND]), set(by_kind[dispatcher.TASK_KIND_HOLDER])
     )
+
+
+def _keys(encoded: list[bytes]) -> tuple[Mapping[str, Epochs], Mapping[str, str]]:
+    return parse_scopes(map(dispatcher.ScopeKeys.FromString, encoded))
 
 
 def _network(encoded: bytes, services: _Services) -> AssignedNetwork:

@@ -62,6 +62,8 @@ class NetworkGroups:
         self._peer_marks: PeerMarks | None = None
         """None unless a policy is enforced."""
         self._down = self._cut_off = frozenset[str]()
+        self._inputs: object = None
+        """The arguments of the last complete `update`."""
 
     def update(
         self,
@@ -79,6 +81,11 @@ class NetworkGroups:
         `down` has the ids of the peers that the managers do not hear, or that gossip is about to lose.
         `cut_off` has those with which this network's tunnel does not work.
         """
+        inputs = groups, local, remote, unconfirmed, policy, down, cut_off
+        previous, self._inputs = self._inputs, None
+        if inputs == previous:
+            self._inputs = inputs
+            return
         changed = self._groups.update(groups) | self._local.update(local)
         changed |= self._remote.update(remote) | self._unconfirmed.update(unconfirmed)
         if moved := (down ^ self._down) | (cut_off ^ self._cut_off):
@@ -93,6 +100,7 @@ class NetworkGroups:
         if sum(map(self._balance, sorted(changed))):
             self.virtuals = tuple(chain.from_iterable(self._virtuals.values()))
             self.ports = tuple(chain.from_iterable(self._ports.values()))
+        self._inputs = inputs
 
     def update_zone(self, balanced: frozenset[int] | None = None) -> None:
         """Write the changed groups' DNS records to `zone`, which the DNS thread is already serving.

@@ -19,6 +19,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
+from itertools import chain
 from typing import Final
 
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
@@ -201,7 +202,8 @@ def assign_addresses(
     A sandbox gets an IPv6 address only if it has IPv6 on a network. Those in `opened` get addresses from the
     range that is exempt from the egress restrictions.
     """
-    ipv6 = next((each for each in map(_parsed, pool.subnets) if isinstance(each, IPv6Network)), None)
+    subnets = pool.subnets if has_ipv6(chain.from_iterable(sandboxes.values())) else ()
+    ipv6 = next((each for each in map(_parsed, subnets) if isinstance(each, IPv6Network)), None)
     assigned = _addresses(sandboxes, pool, opened)
     addresses: dict[str, tuple[str, ...]] = {}
     for name, interfaces in sandboxes.items():
@@ -262,8 +264,8 @@ def has_ipv6(interfaces: Iterable[Interface]) -> bool:
 
 def _free(subnet: IPv4Network, numbers: Iterable[int], used: frozenset[str]) -> Iterator[str]:
     """Yield the unused addresses among those at the given offsets in the subnet."""
-    hosts = (str(subnet[n]) for n in numbers)
-    return (each for each in hosts if each not in used)
+    first, taken = int(subnet[0]), {int(ip_of(each)) for each in used}
+    yield from (str(subnet[n]) for n in numbers if first + n not in taken)
 
 
 def egress_mac(addresses: Sequence[str]) -> str:
