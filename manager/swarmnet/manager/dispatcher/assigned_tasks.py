@@ -96,6 +96,8 @@ def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> 
         "stand_in",
         "left_behind",
         "volume_warning",
+        "eviction_wait",
+        "eviction_wait_is_quorum",
         "local_restarts",
         "reason",
         "message_crc",

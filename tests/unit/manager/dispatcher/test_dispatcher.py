@@ -76,6 +76,9 @@ async def test_status_report_updates_the_task_without_a_new_assignment(bench: Be
     worker.report("t1", types.TASK_STATE_PREPARING)
     worker.report("t1", types.TASK_STATE_RUNNING, "ready")
     await bench.until(lambda: bench.task("t1").message == "ready")
+    waiting = types.Task(eviction_wait="kv.1 is down", eviction_wait_is_quorum=True)
+    waiting.MergeFrom(bench.task("t1"))
+    await bench.put(waiting)
     await bench.put(assigned("t2", "node-w2"))
     await other.until(lambda a: len(a.tasks) == 1)
     assert len(worker.received) == sent
