@@ -1,7 +1,7 @@
 """Benchmark of one manager with thousands of tasks on hundreds of workers, and of draining a node.
 
     python -m bench.scale [--services 100] [--replicas 100] [--workers 500] [--drains 5]
-                          [--parallelism 100] [--only many|one]
+                          [--parallelism 500] [--only many|one]
 
 One real manager keeps its Raft log on this disk. The workers are simulated in another process
 (keys_workers.py): they use real mutual-TLS streams and report each task as running immediately. Each service
@@ -37,6 +37,7 @@ _OPTIONS: Final = (("grpc.max_receive_message_length", MAX_ANSWER_BYTES),)
 _CONCURRENCY: Final = 20
 _POLL_S: Final = 0.25
 _TIMEOUT_S: Final = 600.0
+_UPDATE_TIMEOUT_S: Final = 1800.0
 _LARGE: Final = "large"
 
 
@@ -201,7 +202,7 @@ async def measure_update(report: Report, manager: MeteredManager, plan: Plan) ->
         stdout=asyncio.subprocess.DEVNULL,
     )
     try:
-        if status := await asyncio.wait_for(client.wait(), _TIMEOUT_S):
+        if status := await asyncio.wait_for(client.wait(), _UPDATE_TIMEOUT_S):
             report.fail(f"`service update` exited with status {status}")
     finally:
         if client.returncode is None:
@@ -244,7 +245,7 @@ def main() -> None:
     parser.add_argument("--replicas", type=int, default=100)
     parser.add_argument("--workers", type=int, default=500)
     parser.add_argument("--drains", type=int, default=5)
-    parser.add_argument("--parallelism", type=int, default=100, help="of the single service's update")
+    parser.add_argument("--parallelism", type=int, default=500, help="of the single service's update")
     parser.add_argument("--only", choices=("many", "one"), help="run only with many services, or with one")
     options = parse(parser, services=2, replicas=2, workers=3, drains=1)
     plan = Plan(options.services, options.replicas, options.workers, options.drains, options.parallelism)
