@@ -113,6 +113,7 @@ Benchmark (prints JSON lines):
   bench-cni               Attaching a container, compared with scaling a service and with the bridge plugin
   bench-datapath          Programming the data path, compared with `ip` [ARGS=--quick]
   bench-dns               CPU time of a DNS answer, compared with dnsmasq
+  bench-docker            Costs and failed requests, compared with docker swarm and 0.6.0 [ARGS="--only dense"]
   bench-docker-api        Load on a manager from a waiting Docker client
   bench-gossip            Gossip, compared with memberlist [ARGS=--quick or "--only update --nodes 50"]
   bench-idle-connections  Call latency with 10,000 idle unauthenticated connections
@@ -405,6 +406,9 @@ bench-cluster: setup $(BENCH_VENV)/.synced
 bench-datapath: setup $(BENCH_VENV)/.synced
 	@$(RUN_KERNEL) $(BENCH).datapath $(ARGS)
 	$(if $(findstring traffic,$(ARGS)),$(BENCH).overlays $(filter --smoke,$(ARGS)))
+
+bench-docker: setup $(BENCH_VENV)/.synced $(ENGINE)
+	@$(WITH_ENGINE) $(BENCH).docker $(ARGS)
 
 bench-gossip: setup $(BENCH_VENV)/.synced
 	@$(INSTALL) golang-github-hashicorp-memberlist-dev

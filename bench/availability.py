@@ -44,7 +44,7 @@ from bench.availability_app import INTERVAL_S, STARTUP_S
 from bench.availability_events import EVENTS
 from bench.availability_sick import DISKS, SICK_EVENTS, Figure
 from bench.availability_stage import POOLS, Request, count_failures, host_names
-from bench.previous_release import ROOT, install_release
+from bench.previous_release import ROOT, install_release, is_compiled
 from bench.report import Report, Target, new_parser, parse, reporting
 
 _CURRENT: Final = Path(sys.executable).parent
@@ -187,11 +187,10 @@ def main() -> None:
         parser.error("--compare-all and --only upgrade need a release for --beside")
     if arguments.managers == 1 and "leader" in (arguments.only or ()):
         parser.error("--only leader needs --managers 3")
-    is_compiled = any(_CURRENT.parent.glob("lib/*/site-packages/swarmnet_*__mypyc*.so"))
     events = [each for each in EVENTS if each in (arguments.only or EVENTS)]
     sick = [each for each in SICK_EVENTS if each in (arguments.only or SICK_EVENTS)]
     has_peer = arguments.beside and events
-    previous = install_release(arguments.beside, compiled=is_compiled).parent if has_peer else None
+    previous = install_release(arguments.beside, compiled=is_compiled()).parent if has_peer else None
     steps = plan_steps(events, previous, events if arguments.compare_all else _COMPARED)
     setups = [
         Setup(network, managers, is_sick)

@@ -5,6 +5,7 @@ client HOST PORT SWITCH LOG   starts ten requests a second while the file SWITCH
 
 For each request, the server first prints a line if $VERBOSE is set, and creates the file $CACHE if that is.
 While SWITCH.pool exists, the client sends as many requests over open connections, and logs them in LOG.pool.
+If $FIRST_ADDRESS is set, a request tries only the first address of HOST.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ def serve(port: int, name: str) -> None:
 
 def request(host: str, port: int, number: int, began: float, log: int) -> None:
     try:
-        with socket.create_connection((host, port), _TIMEOUT_S) as connection:
+        address = socket.gethostbyname(host) if "FIRST_ADDRESS" in os.environ else host
+        with socket.create_connection((address, port), _TIMEOUT_S) as connection:
             connection.sendall(b"?")
             server = connection.recv(100).decode()
         error = "" if server else "closed without an answer"

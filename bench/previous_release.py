@@ -23,6 +23,11 @@ def commit_of(release: str) -> str:
     return found[1] if found else release
 
 
+def is_compiled() -> bool:
+    """Report whether this environment has the compiled wheel, so that a fair peer is compiled too."""
+    return any(Path(sys.prefix).glob("lib/*/site-packages/swarmnet_*__mypyc*.so"))
+
+
 def install_release(release: str, *, compiled: bool = False) -> Path:
     """Install a release or commit if necessary, and return its `swarmnet` executable.
 

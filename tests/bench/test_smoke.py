@@ -21,6 +21,7 @@ FIGURES: Final = {
     "cni": 4,
     "datapath": 7,
     "dns": 14,
+    "docker": 63,
     "docker_api": 1,
     "gossip": 25,
     "idle_connections": 1,
@@ -44,6 +45,7 @@ PUBLIC_NAMES: Final = {"docker_api": "docker-api", "idle_connections": "stranger
 MARKS: Final = {
     "availability": pytest.mark.timeout(900),
     "datapath": pytest.mark.kernel,
+    "docker": pytest.mark.timeout(900),
     "lanes": pytest.mark.timeout(1200),
     "overlays": pytest.mark.timeout(1200),
     "port_forward": pytest.mark.timeout(900),  # it may build the images first

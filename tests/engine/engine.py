@@ -52,10 +52,10 @@ class Engine:
         self.popen = popen
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self) -> None:
+    def start(self, timeout_s: float = _START_S) -> None:
         """Start dockerd and wait until it responds."""
         self.launch()
-        deadline = time.monotonic() + _START_S
+        deadline = time.monotonic() + timeout_s
         while not self.answers():
             log_tail = (self._folder / "log").read_text()[-2000:]
             assert self._process.poll() is None, log_tail
