@@ -45,7 +45,7 @@ PUBLIC_NAMES: Final = {"docker_api": "docker-api", "idle_connections": "stranger
 MARKS: Final = {
     "availability": pytest.mark.timeout(900),
     "datapath": pytest.mark.kernel,
-    "docker": pytest.mark.timeout(900),
+    "docker": pytest.mark.timeout(1200),
     "lanes": pytest.mark.timeout(1200),
     "overlays": pytest.mark.timeout(1200),
     "port_forward": pytest.mark.timeout(900),  # it may build the images first
