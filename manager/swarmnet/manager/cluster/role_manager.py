@@ -148,11 +148,14 @@ def apply_raft_membership(
         if changed == node:
             continue
         if changed.role != node.role:
-            what = KeyReason.NODE_PROMOTED if changed.role == types.ROLE_MANAGER else KeyReason.NODE_DEMOTED
-            rekey_without(transaction, node.meta.id, what)
+            is_promoted = changed.role == types.ROLE_MANAGER
+            reason = KeyReason.NODE_PROMOTED if is_promoted else KeyReason.NODE_DEMOTED
+            rekey_without(transaction, node.meta.id, reason)
             if node.role == types.ROLE_MANAGER:
                 replace_endpoint_key(transaction, now)
-            log.info(what, node=node.meta.id, hostname=node.hostname)
+            log.info(
+                "node promoted" if is_promoted else "node demoted", node=node.meta.id, hostname=node.hostname
+            )
         transaction.put(changed)
     if moved:
         strand_workers(transaction, addresses, present)
