@@ -157,8 +157,8 @@ def read_cgroups(task_id: str) -> dict[str, bool]:
     The keys are directories in /sys/fs/cgroup; "" is that directory itself. Call this after joining the
     task's cgroups, and before leaving the host's cgroup namespace.
     """
-    with open("/proc/self/cgroup", "rb") as file:
-        rows = [os.fsdecode(line).rstrip().split(":", 2) for line in file]
+    with open("/proc/self/cgroup", "rb", buffering=0) as file:
+        rows = [os.fsdecode(line).rstrip().split(":", 2) for line in file.read().splitlines()]
     own = {controllers: path.endswith(f"/{task_id}") for _, controllers, path in rows}
     in_v2 = own.pop("", False)
     if os.path.exists(f"{_CGROUPS}/cgroup.controllers"):

@@ -26,8 +26,7 @@ class StatusFile:
         """Reserve the space for the result, and write the first status. After OSError, no task may start."""
         self._directory = directory
         self._memory = memfd_create("status")
-        with open(f"{directory}/status.end", "wb") as file:
-            file.write(bytes(_RESERVED_BYTES))
+        _overwrite(f"{directory}/status.end", bytes(_RESERVED_BYTES), synced=False)
         self._save(self._publish(state="starting"), "status.new")
 
     def update(self, **fields: object) -> None:
@@ -64,11 +63,7 @@ class StatusFile:
     def _save(self, raw: bytes, through: str, *, synced: bool = False) -> None:
         """Overwrite the file `through`, which keeps its blocks, and rename it to `status`."""
         path = f"{self._directory}/{through}"
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o644), "wb") as file:
-            file.write(raw)
-            file.truncate()
-            if synced:
-                os.fsync(file.fileno())
+        _overwrite(path, raw, synced=synced)
         os.rename(path, f"{self._directory}/status")
         for each in (self._directory, os.path.dirname(self._directory)) if synced else ():
             folder = os.open(each, os.O_RDONLY)
@@ -76,3 +71,16 @@ class StatusFile:
                 os.fsync(folder)
             finally:
                 os.close(folder)
+
+
+def _overwrite(path: str, raw: bytes, *, synced: bool) -> None:
+    file = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
+    try:
+        written = 0
+        while written < len(raw):
+            written += os.write(file, raw[written:])
+        os.ftruncate(file, written)
+        if synced:
+            os.fsync(file)
+    finally:
+        os.close(file)

@@ -54,7 +54,7 @@ def wait_for_command(init: int) -> None:
 
 def _has_command() -> bool:
     try:
-        with open("/proc/2/stat", "rb") as file:
+        with open("/proc/2/stat", "rb", buffering=0) as file:
             return not int(file.read().rpartition(b")")[2].split()[_FLAGS]) & _PF_FORKNOEXEC
     except OSError:
         return False
