@@ -19,16 +19,19 @@ class ResultCache(Generic[P, Result]):
 
     def __init__(self, function: Callable[P, Result]) -> None:
         self._function = function
-        self._known: dict[str, tuple[object, Result]] = {}
+        self._known: dict[str, tuple[object, object, Result]] = {}
 
     def of(self, key: str, *args: P.args, **kwargs: P.kwargs) -> Result:
-        inputs = (args, kwargs)
         known = self._known.get(key)
-        result = known[1] if known is not None and known[0] == inputs else self._function(*args, **kwargs)
-        self._known[key] = inputs, result  # the newest arguments are the likeliest to match by identity
+        if known is not None and known[0] == args and known[1] == (kwargs or None):
+            result = known[2]
+        else:
+            result = self._function(*args, **kwargs)
+        # The newest arguments are the likeliest to match by identity.
+        self._known[key] = args, kwargs or None, result
         return result
 
     def keep_only(self, keys: Collection[str]) -> None:
         """Drop all cached results except those of `keys`."""
-        for gone in self._known.keys() - set(keys):
+        for gone in self._known.keys() - keys:
             del self._known[gone]

@@ -41,13 +41,14 @@ class PortWatch:
     ) -> None:
         self._sandboxes, self._statuses, self._changed = sandboxes, statuses, changed
         self._assignment = dispatcher.Assignment()
+        self._published: Mapping[str, Sequence[types.PublishedPort]] | None = None
         self._due: dict[str, float] = {}
         self._hints: dict[str, str] = {}
         self._error = ""
 
     def assigned(self, assignment: dispatcher.Assignment) -> None:
         """Set the worker's newest assignment, which lists the tasks and published ports to check."""
-        self._assignment = assignment
+        self._assignment, self._published = assignment, None
 
     def with_hints(
         self, statuses: Mapping[str, dispatcher.TaskStatus]
@@ -65,7 +66,9 @@ class PortWatch:
 
     async def check(self, now: float) -> None:
         """Check whether the tasks that are due listen on their published ports, and update their hints."""
-        published, statuses = published_ports(self._assignment), self._statuses()
+        if self._published is None:
+            self._published = published_ports(self._assignment)
+        published, statuses = self._published, self._statuses() if self._published else {}
         running = [each for each in published if _is_running(statuses.get(each))]
         self._due = {each: self._due.get(each, now + START_S) for each in running}
         hints = {each: self._hints[each] for each in running if each in self._hints}
