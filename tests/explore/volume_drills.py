@@ -126,7 +126,8 @@ def keep_quorum(dice: Dice, model: Model) -> Iterator[str]:
     yield from (f"{create} --replicas={replicas} {mount(new_volume(model) + suffix)}", "check")
     if dice.chance(0.4):
         yield dice.pick([f"kill {first} worker", f"power-off {first}"])
-        yield f"drain beside {first} {second} {dice.pick([2, 2, 35])}"  # other evictions give up after 30 s
+        how = dice.pick(["2", "2 early", "35"])  # other evictions give up after 30 s
+        yield from ("wait 1", f"drain beside {first} {second} {how}")
     else:
         yield f"drain twice {first} {second} {dice.pick(['resume', 'force'])}"
     yield from (update, *restart) if model.setup.managers == 1 else (restart[0], update)

@@ -62,9 +62,12 @@ class World:
         snapshot, self.state = snapshot or self.state.freeze()(), new_state()
         self.state.restore(snapshot)
         self.statuses = Statuses(self.state)
-        slots = orchestrator.Orchestrator(self.statuses.unreported)
+        slots = orchestrator.Orchestrator(self.statuses.unreported, self.roll_call)
         loops = scheduler.Scheduler(), slots, allocator.Allocator(), reaper.Reaper()
         self.plans = [each.plan for each in (self.statuses, *loops)]
+
+    def roll_call(self, node_ids):
+        return {id_: True for id_ in node_ids if not self.hosts[id_.removeprefix("node-")].is_connected}
 
     def work(self, name):
         """Let a connected worker follow its assignment, stopping before it starts, and report."""

@@ -88,7 +88,9 @@ class Run:
             world.now += 0.26  # an update polls for workers' first reports, which change no state
         plan(transaction := Transaction(world.state), world.now)
         if is_orchestrator:
-            Orchestrator(world.statuses.unreported).plan(full := Transaction(world.state), world.now)
+            Orchestrator(world.statuses.unreported, world.roll_call).plan(
+                full := Transaction(world.state), world.now
+            )
             assert decisions(transaction) == decisions(full), "a full pass decides otherwise"
         self.proposed[plan] = transaction.command(stamp(world.now))
         for task in transaction.put_objects(types.Task):

@@ -89,7 +89,7 @@ class Leader:
         )
         self._dispatcher.acks.on_change = key_loop.wake
         rotate_root = partial(root_rotation.plan, callers=self._callers)
-        orchestrate = Orchestrator(self._dispatcher.unreported).plan
+        orchestrate = Orchestrator(self._dispatcher.unreported, self._dispatcher.roll_call.missing).plan
         planned = (
             Loop("orchestrator", self._store, orchestrator.KINDS, orchestrate, self._clock),
             Loop("allocator", self._store, allocator.KINDS, allocator.Allocator().plan, self._clock),

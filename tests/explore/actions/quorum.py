@@ -34,23 +34,24 @@ class DrainTwice(Action):
 
 
 class DrainBesideSilence(Action):
-    """`drain beside SILENT HOST SECONDS` follows a fault that silences a worker, and drains another.
+    """`drain beside SILENT HOST SECONDS [early]` follows a fault that silences a worker, and drains another.
 
     That host must keep the tasks that a quorum needs for so many seconds, and is then activated.
+    With `early`, the drain begins before the managers have marked the worker as down.
     """
 
     verb = "drain beside"
 
-    def expect(self, model: Model, silent: str, host: str, seconds: str) -> None:
+    def expect(self, model: Model, silent: str, host: str, seconds: str, early: str = "") -> None:
         require(silent != host and {silent, host} < set(model.setup.workers) and not model.drained)
-        require(float(seconds) >= 0)
+        require(float(seconds) >= 0 and early in ("", "early"))
         AwaitSilence().expect(model, silent)
         model.changes.drained.add(host)
 
-    def perform(self, swarm: Swarm, silent: str, host: str, seconds: str) -> dict[str, int]:
+    def perform(self, swarm: Swarm, silent: str, host: str, seconds: str, early: str = "") -> dict[str, int]:
         from tests.explore.driver import quorum
 
-        counts = AwaitSilence().perform(swarm, silent)
+        counts = {} if early else AwaitSilence().perform(swarm, silent)
         return counts | {
             "tasks held for silent nodes": quorum.drain_beside(swarm, silent, host, float(seconds))
         }

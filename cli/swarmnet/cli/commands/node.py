@@ -207,7 +207,7 @@ def inspect(session: Session, nodes: tuple[str, ...], pretty: bool, format_: str
     type=click.Choice(list(_AVAILABILITIES)),
     help="pause: schedule no new tasks; drain: also move existing tasks away.",
 )
-@click.option("-f", "--force", is_flag=True, help="With drain: do not wait for the node to stop its tasks.")
+@click.option("-f", "--force", is_flag=True, help="With drain: stop all tasks now, even if a quorum is lost.")
 @click.option("--wait", "waits", is_flag=True, help="With drain: show progress until the tasks have moved.")
 @click.option("--accept-name", is_flag=True, help="Accept a hostname that another worker had first.")
 @click.option(

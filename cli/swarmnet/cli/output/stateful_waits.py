@@ -26,4 +26,4 @@ def wait_advice(task: types.Task) -> str:
     """Return the advice for a waiting task. It uses the node's ID, because a name can be ambiguous."""
     first = sibling_advice(task.spec.name) if task.eviction_wait_is_quorum else "This wait ends by itself."
     force = f"swarmnet node update --availability drain --force {shlex.quote(task.node_id)}"
-    return f"{first} To stop all the node's tasks now, run `{force}`."
+    return f"{first} To stop all the node's tasks now, even if a quorum is lost, run `{force}`."

@@ -25,7 +25,7 @@ from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.last_rules import task_rules
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
-from swarmnet.core.orchestrator.slots.nodes import is_lost
+from swarmnet.core.orchestrator.slots.nodes import is_lost, is_restarting
 from swarmnet.core.orchestrator.task_table import as_task_change
 from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.secret import SecretBytes
@@ -470,7 +470,7 @@ def _peer(node: types.Node, kept: dispatcher.KeptEndpoints | None) -> dispatcher
         data_path_udp=node.data_path_udp,
         data_path_translated=node.data_path_translated,
         pair_key=node.pair_key,
-        down=node.state == types.NODE_STATE_DOWN,
+        down=node.state == types.NODE_STATE_DOWN or is_restarting(node),
         kept=kept,
         drained=node.availability == types.AVAILABILITY_DRAIN,
     )
@@ -482,7 +482,15 @@ def _as_peer(node: types.Node | None) -> tuple[object, ...] | None:
         return None
     down, drained = node.state == types.NODE_STATE_DOWN, node.availability == types.AVAILABILITY_DRAIN
     data_path = node.data_path_address, node.data_path_udp, node.data_path_translated
-    return node.index, *data_path, node.pair_key, down, drained, down and node.meta.version
+    return (
+        node.index,
+        *data_path,
+        node.pair_key,
+        down,
+        is_restarting(node),
+        drained,
+        down and node.meta.version,
+    )
 
 
 def _common(cluster: types.Cluster | None) -> _Common:

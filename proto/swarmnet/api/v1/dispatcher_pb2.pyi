@@ -1729,7 +1729,7 @@ class NetworkPeer(_message.Message):
     pair_key: _builtins.bytes
     """X25519 public key; empty from a 0.1.0 worker"""
     down: _builtins.bool
-    """its worker is down, so it sends no path probes; since 0.4.0"""
+    """its worker is down or restarting, so it sends no path probes; since 0.4.0"""
     drained: _builtins.bool
     """automatic MTUs do not follow the path to it; since 0.5.0"""
     data_path_translated: _builtins.bool

@@ -127,3 +127,13 @@ async def test_a_new_session_has_acknowledged_nothing_yet(bench: Bench) -> None:
     bench.service.acks.put("node-w1", dispatcher.KeyReport(scopes=[before]))
     await bench.worker(1).until(lambda a: True)
     assert bench.service.acks.of(GOSSIP_SCOPE) == {}
+
+
+async def test_peers_expect_no_probes_from_a_restarting_worker(bench: Bench) -> None:
+    await bench.put(assigned("a", "node-w1", "net-net"), assigned("b", "node-w2", "net-net"))
+    worker = bench.worker(1)
+    await worker.until(lambda a: [e.down for each in a.networks for e in each.peers] == [False])
+    await bench.edit(
+        types.Node, "node-w2", lambda n: setattr(n.capabilities, "departure", types.DEPARTURE_RESTART)
+    )
+    await worker.until(lambda a: [e.down for each in a.networks for e in each.peers] == [True])

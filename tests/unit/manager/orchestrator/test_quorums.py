@@ -108,6 +108,39 @@ def test_update_stops_no_member_while_another_is_down(is_global, lose):
     assert [each.spec_version for each in world.processes("kv")] == [2] * 3
 
 
+@both_modes
+@pytest.mark.parametrize(("parallelism", "kept"), [(1, 3), (2, 2)])
+@pytest.mark.parametrize("is_update", [False, True])
+def test_member_counts_as_down_before_its_node_does(is_global, parallelism, kept, is_update):
+    world = members(is_global, parallelism)
+    world.now += 100
+    world.hosts["w3"].is_connected = False
+    for name in ("w1", "w2"):
+        world.set_node(name, availability=ACTIVE if is_update else DRAIN)
+    if is_update:
+        world.update("kv")
+    world.settle(waits=False)
+
+    def originals():
+        return sum(each in world.starts[:3] for each in world.processes("kv"))
+
+    assert originals() == kept
+    if parallelism == 1:
+        said = [*waits(world), world.state.get(types.Service, "svc-kv").update_status.postponed]
+        assert said[0].endswith("3 may be down, as its worker does not answer")
+    world.hosts["w3"].is_connected = True
+    world.settle()
+    assert originals() == (0 if is_update else 3 - parallelism)
+
+
+def test_returning_member_is_not_advised_to_leave_its_data():
+    drain(world := members(), "w1")
+    world.set_node("w1", availability=ACTIVE)
+    for plan in world.plans:
+        local.commit(world.state, lambda t, plan=plan: plan(t, world.now), world.now)
+        assert not any("--stateful=false" in each.message for each in world.tasks("kv"))
+
+
 def database_and_client(**client):
     """Start to drain w1, which runs both. Return the world and the other host."""
     world = World(local.service("db", stateful=True, mounts=VOLUME), workers=2)

@@ -59,6 +59,23 @@ class _Pacer:
         verb = "is" if count == 1 else "are"
         return f"{names} {verb} down, and --{option}-parallelism is {budget.policy.parallelism}"
 
+    def _confirm_quorum(self, budget: Budget, chosen: list[SlotKey]) -> tuple[list[SlotKey], str]:
+        """Return the chosen slots that may stop even if all unconfirmed tasks are lost, or why none may."""
+        census, most = self._census, budget.keeping_quorum()
+        serving = {key for key in chosen if census.has(key, Mark.SERVING)}
+        if not serving or census.count(Mark.SERVING) <= most:
+            return chosen, ""
+        doubted = {
+            slot_key(task): is_overdue
+            for task, is_overdue in self._context.unconfirmed()
+            if is_wanted(task) and census.has(slot_key(task), Mark.SERVING)
+        }
+        if len(serving | doubted.keys()) > most:
+            chosen = budget.take(chosen, math.inf, most - len(doubted))
+        if chosen or not (overdue := [key for key in doubted if doubted[key]]):
+            return chosen, ""
+        return [], f"{self._name(min(overdue))} may be down, as its worker does not answer"
+
     def _name(self, key: SlotKey) -> str:
         name, node = self._service.spec.name, self._context.nodes.get(key[1])
         return f"{name}.{key[0]}" if node is None else f"{name} on {node.hostname}"
@@ -107,12 +124,15 @@ class UpdatePacer(_Pacer):
         skipped = {*obstacles, *(census.slots(Mark.MUST_LEAVE) if is_stateful else ())}
         turn = budget.take((key for key in census.slots(Mark.OUTDATED) if key not in skipped), most, most)
         most_serving = self._sparing_last(budget, turn)
-        if is_stateful and not failures:  # tolerated failures would block it for good
+        if keeps_quorum := is_stateful and not failures:  # tolerated failures would block it for good
             most_serving = min(most_serving, budget.keeping_quorum())
             if census.highest(Mark.OUTDATED) and any(map(self._is_absent, census.slots(Mark.DOWN))):
                 postponed = postponed or self._explain_quorum(budget, updates.kind_of(self._service))
-        chosen = budget.take(turn, most, most_serving)
-        return Step(chosen, due=due if chosen == turn else due + budget.settling), postponed
+        allowed = budget.take(turn, most, most_serving)
+        chosen, doubt = self._confirm_quorum(budget, allowed) if keeps_quorum else (allowed, "")
+        if chosen != allowed:
+            due.append(self._now + _REPORT_POLL_S)
+        return Step(chosen, due=due if chosen == turn else due + budget.settling), postponed or doubt
 
     def _is_absent(self, key: SlotKey) -> bool:
         """Report whether a slot is down for another reason than its turn in the update."""
@@ -157,20 +177,21 @@ class EvictionPacer(_Pacer):
         return self._move_stateful(budget, required)
 
     def _move_stateful(self, budget: Budget, required: Sequence[SlotKey]) -> Step:
-        quorum, free, changed, due = self._explain_quorum(budget), [], {}, budget.settling
+        quorum, waits = self._explain_quorum(budget), {}
         for key in required:
-            task = self._running_task(key)
-            node = self._context.nodes.get(task.node_id)
+            node = self._context.nodes.get(self._running_task(key).node_id)
             if node is None or is_shutting_down(node):
                 return Step(vacate=[key])
-            wait = Wait(quorum, is_quorum=True) if quorum else self._context.wait_for_clients(node)
-            if wait.reason != task.eviction_wait:
-                changed[key] = wait
-            elif not wait.reason:
-                free.append(key)
-            elif wait.until is not None:
-                due.append(wait.until)
-        if changed or not (free := budget.take(free, math.inf, budget.keeping_quorum())):
+            waits[key] = Wait(quorum, is_quorum=True) if quorum else self._context.wait_for_clients(node)
+        due = budget.settling + [each.until for each in waits.values() if each.until is not None]
+        ready = [key for key in required if not waits[key].reason]
+        allowed = budget.take(ready, math.inf, budget.keeping_quorum())
+        free, doubt = self._confirm_quorum(budget, allowed)
+        if free != allowed:
+            waits |= dict.fromkeys(ready, Wait(doubt, is_quorum=bool(doubt)))
+            due.append(self._now + _REPORT_POLL_S)
+        changed = {key: e for key, e in waits.items() if e.reason != self._running_task(key).eviction_wait}
+        if changed or not free:
             return Step(renew=changed, due=due)
         return self._move(
             budget, Mark.MUST_LEAVE, free, [e for e in free if self._census.has(e, Mark.MOVABLE)]
