@@ -155,7 +155,8 @@ def test_dns_drops_dead_task_while_all_managers_are_down(web: Swarm) -> None:
     assert web.addresses_of("tasks.once", client) == others - {address(gone)} | {address(client)}
     for manager in ("m1", "m2", "m3"):
         web.lab.start(manager, wait=False)
-    eventually(lambda: _responds(web, "m1") and len(web.running_tasks("once")) == 2, "the end is reported")
+    eventually(lambda: run_cli_on(web.lab, "m1", "node ls").status == 0, "the managers have a leader")
+    eventually(lambda: len(web.running_tasks("once")) == 2, "the end is reported")
     web.ask("service rm once")
     for pair in permutations(web.running_tasks("web"), 2):
         assert web.reaches(*pair)

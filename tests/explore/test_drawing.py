@@ -51,6 +51,7 @@ def measure(runs):
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(1800)  # it only computes, at a lower priority than the labs beside it
 def test_faults_meet_replicated_services_under_traffic():
     means = measure(12)  # the means of three runs vary by a tenth
     assert means["faulty rounds"] > 33
