@@ -207,6 +207,8 @@ class Gossip:
             self._dispatch(out.events)
         if (unresponsive := self._core.unresponsive()) is not self._unresponsive:
             before, self._unresponsive = self._unresponsive, unresponsive
+            if suspects := unresponsive - before:
+                log.info("member does not answer", node=", ".join(sorted(suspects)))
             for network_id in self._core.networks_with(before ^ unresponsive):
                 self._changed(network_id)
 
