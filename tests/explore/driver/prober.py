@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import count
+from itertools import count, cycle
 from typing import Final
 
 import dns.message
@@ -30,6 +30,7 @@ _LARGE_BYTES: Final = 3000
 _DNS_HEADER_BYTES: Final = 12
 _BURST: Final = 40
 """More requests at once could overflow the socket of a server that waits for a CPU."""
+_OPEN_PORTS: Final = cycle(range(20_000, 32_000))
 _STALL_S: Final = 0.25
 _TIMED_OUT: Final = "timed out"
 _NUMBERS: Final = count()
@@ -112,7 +113,7 @@ class Prober:
         self.sent += 1
         probe.request, probe.sent_at = _request(probe.target), time.monotonic()
         try:
-            probe.sock = probe.sock or self._connect(probe.target)
+            probe.sock = probe.sock or self._connect(probe.target, stays_open=probe.keep_open)
         except OSError as error:
             probe.error, probe.finished_at = error.strerror, time.monotonic()
             self._finished.append(probe)
@@ -136,7 +137,7 @@ class Prober:
         finished, self._finished = self._finished, []
         return finished
 
-    def _connect(self, target: Route | Lookup) -> socket.socket:
+    def _connect(self, target: Route | Lookup, *, stays_open: bool) -> socket.socket:
         family = socket.AF_INET6 if ":" in target.address else socket.AF_INET
         kind = socket.SOCK_STREAM if target.protocol == "tcp" else socket.SOCK_DGRAM
         with inside(target.source.namespace):
@@ -149,6 +150,10 @@ class Prober:
                 sock.bind(
                     ("", self._lasting_ports.setdefault(flow, 10_000 + len(self._lasting_ports) % 9999))
                 )
+            elif stays_open and target.protocol == "tcp":
+                # Without conntrack zones, a later probe that drew the same ephemeral port would reset a
+                # connection with a kept client address (docs/network-reference.md).
+                sock.bind(("", next(_OPEN_PORTS)))
             with suppress(BlockingIOError):
                 sock.connect((target.address, target.port))
         except OSError:
