@@ -229,6 +229,7 @@ class Episode:
                 waits,
                 inherited,
                 evidence.observer.take_load(),
+                evidence.observer.take_starved(),
             )
         )
         self._release_namespaces()

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 from tests.explore import plan as plans
 from tests.explore.driver import prober
+from tests.explore.driver.starvation import Starvation
 from tests.explore.model import shares
-from tests.explore.model.causes import Change, Life, Step
+from tests.explore.model.causes import Cause, Change, Life, Step
 from tests.explore.model.excuses import TABLE, Pace
 from tests.explore.model.history import Round, mtu_range
 from tests.explore.model.judge import Judge, Reading, Result, is_informed, unreported_losses
@@ -126,6 +127,24 @@ def test_bounds_grow_with_the_labs_slowness():
 def test_only_an_overloaded_machine_stretches_a_bound():
     cases = (4, 21), (8, 21), (8, 25)
     assert [accepts(round_of(CUT, load=load), VIRTUAL, at) for load, at in cases] == [False, True, False]
+
+
+@pytest.mark.parametrize(("runnable", "starved"), [(1, []), (9999, ["a", "b"])])
+def test_a_missed_ping_counts_as_starvation_only_behind_a_long_run_queue(tmp_path, runnable, starved):
+    (tmp_path / "w1.log").touch()
+    (tmp_path / "loadavg").write_text(f"1.0 1.0 1.0 {runnable}/9999 1")
+    starvation = Starvation(tmp_path, tmp_path / "loadavg")
+    starvation.poll()
+    (tmp_path / "w1.log").write_text('level=info event="member does not answer" node="a, b"\n')
+    starvation.poll()
+    starvation.poll()
+    assert [node for node, *_ in starvation.take()] == starved
+
+
+def test_a_starved_worker_may_lose_no_request():
+    round_ = round_of("wait 1", starved=[Cause(Change.STARVED, 10, 11, 11, "w1")])
+    assert "worker starved" in [each.row.name for each in round_.excuses]
+    assert [accepts(round_, each, 11) for each in (ON_W1, VIRTUAL)] == [False, False]
 
 
 def test_denied_traffic_may_pass_only_until_node_wait_returns():

@@ -13,8 +13,9 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final
 
+from tests.explore.driver.starvation import Starvation
 from tests.explore.driver.swarm import Swarm
-from tests.explore.model.causes import Gap, Life
+from tests.explore.model.causes import Cause, Change, Gap, Life
 from tests.explore.model.handovers import Sighting
 from tests.explore.model.slots import Run
 from tests.explore.model.state import Placement
@@ -50,6 +51,7 @@ class Observer:
         self._vacancies: defaultdict[str, list[Vacancy]] = defaultdict(list)
         self._polled_at = 0.0
         self._load = 0.0
+        self._starvation = Starvation(swarm.lab.logs)
         self._lock = threading.Lock()
         self._lives: dict[str, Life] = {}
         """The tasks as the managers report them."""
@@ -103,6 +105,13 @@ class Observer:
         load, self._load = self._load, 0.0
         return load / os.cpu_count()
 
+    def take_starved(self) -> list[Cause]:
+        """Return the missed pings of workers that waited for a CPU, since the last call."""
+        return [
+            Cause(Change.STARVED, began, seen, seen, self._hosts.get(node, ""))
+            for node, began, seen in self._starvation.take()
+        ]
+
     def _watch_processes(self) -> None:
         alive, seen_at = set(), 0.0
         while True:
@@ -110,6 +119,7 @@ class Observer:
             times = seen_at - self._swarm.limit_s(_EXIT_S), time.monotonic()
             self._exits.update(dict.fromkeys(alive - now, times))
             alive, seen_at, self._load = now, began, max(self._load, os.getloadavg()[0])
+            self._starvation.poll()
             time.sleep(self._swarm.limit_s(0.1))
 
     def _follow(self, tasks: dict[str, types.Task]) -> None:

@@ -84,6 +84,7 @@ class Change(Enum):
     DOWN = auto()
     ORPHANED = auto()
     MISSED_KEY = auto()
+    STARVED = auto()
 
 
 @dataclass(frozen=True)

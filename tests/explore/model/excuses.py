@@ -257,6 +257,7 @@ TABLE: Final = (
     Row("worker away", _AWAY, Harm.DEMOTED, over_link, 10, _BALANCING, of_worker),
     Row("worker away", _AWAY, Harm.LAG, on_host, APPLIED, "cluster.md#restart-a-worker", of_worker),
     Row("worker away", _AWAY, Harm.SILENCE, balanced_on_host, 0, _DETECTION, of_worker),
+    Row("worker starved", (Change.STARVED,), Harm.DEMOTED, to_host, 2, _BALANCING),
     Row("manager away", (*_AWAY, Kind.OFF, Kind.CUT, Kind.IMPAIRED), Harm.LAG, to_new_task, APPLIED,
         "policy-reference.md#guarantees-and-limits", hinders_manager),
     Row("manager's disk", (Kind.DISK,), Harm.LAG, to_new_task, APPLIED,  # a worker's disk excuses nothing

@@ -74,6 +74,7 @@ class Round:
     """The excuses that outlast the earlier check."""
     load: float = 0.0
     """The machine's highest load average for each CPU."""
+    starved: Sequence[Cause] = ()
 
     @property
     def pace(self) -> Pace:
@@ -116,6 +117,7 @@ class Round:
         launch_s = self.pace.limit_s(causes.LAUNCH_S)
         found = [one for each in self.lives.values() for one in causes.of_task(self.steps, each, launch_s)]
         found += [one for each in self.down for one in self._consequences(each)]
+        found += self.starved
         return [*opened_by(found, self.applied, self.pace), *self._of_steps, *self.inherited]
 
     def excuses_on(self, harm: Harm, path: Path) -> list[Excuse]:
