@@ -31,7 +31,7 @@ from tests.explore.model.state import (
 _RECOVERY_S: Final = 75
 _QUESTIONS: Final = 12
 _DENIED: Final = 2
-_DISK_EVENTS: Final = re.compile("the manager's disk takes no writes|no disk space for new Raft entries")
+_DISK_EVENTS: Final = re.compile("the manager's disk takes no writes|no disk space ")
 
 
 def await_green(swarm: Swarm) -> None:
