@@ -22,8 +22,22 @@ SWEEP_AFTER_S: Final = 1.0
 
 def enable_memory_wiping() -> None:
     """Re-execute this process so that the allocator wipes freed memory, unless it already does."""
-    if (environment := wiping_environment(os.environ)) is not None:
-        os.execve(sys.executable, sys.orig_argv, environment)  # noqa: S606 - this program itself
+    argv, environment = sys.orig_argv, dict(os.environ)
+    if sys.flags.ignore_environment:
+        # The packages' -E would also ignore PYTHONMALLOC. Removing the variables isolates as well.
+        script_at = len(argv) - len(sys.argv)
+        argv = [*map(_without_isolation, argv[:script_at]), *argv[script_at:]]
+        environment = {name: value for name, value in environment.items() if not name.startswith("PYTHON")}
+    if (wiping := wiping_environment(environment)) is not None:
+        os.execve(sys.executable, argv, wiping)  # noqa: S606 - this program itself
+
+
+def _without_isolation(option: str) -> str:
+    """Replace the interpreter's flags -E and -I with ones that keep only the search path clean."""
+    if not option.startswith("-"):
+        return option
+    rest = option.lstrip("-bBdEiIOPqRsSuvx")
+    return option.removesuffix(rest).replace("E", "P").replace("I", "Ps") + rest
 
 
 def make_full_collections_rare() -> None:

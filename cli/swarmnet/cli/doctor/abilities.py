@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from collections.abc import Iterator
 from typing import Final
 
@@ -11,9 +10,10 @@ from swarmnet.api.v1.local_pb2 import LocalInfo
 from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding
 from swarmnet.core.abilities import Ability
+from swarmnet.host.runtime.interpreter import PYTHON
 from swarmnet.host.system import esp_modules
 
-_PROBE: Final = (sys.executable, "-P", "-m", "swarmnet.worker.abilities")
+_PROBE: Final = (*PYTHON, "-P", "-m", "swarmnet.worker.abilities")
 
 
 def findings(worker: LocalInfo | None, ip_version: int = 4) -> Iterator[Finding]:

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+from swarmnet.host.runtime.interpreter import PYTHON
 from swarmnet.host.system import disk, stalls
 
 
@@ -23,7 +24,7 @@ class Measured(NamedTuple):
 def measure(folder: Path) -> Measured:
     """Measure the disk of `folder`, or of its nearest existing parent. Raise OSError, such as Stalled."""
     child = subprocess.Popen(
-        (sys.executable, "-P", "-m", __name__, str(folder)),
+        (*PYTHON, "-P", "-m", __name__, str(folder)),
         bufsize=0,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,

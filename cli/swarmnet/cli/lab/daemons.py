@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
@@ -19,6 +18,7 @@ from swarmnet.cli.lab import descriptor_store, init_requests, processes
 from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S, HOSTS, DaemonKind, Host, Instance, host_environment
 from swarmnet.cli.lab.layouts import behind_routers
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, Unavailable
+from swarmnet.host.runtime.interpreter import PYTHON
 
 _START: Final = 'log=$1 pid=$2; shift 2; setsid "$@" </dev/null >>"$log" 2>&1 & echo $! >"$pid"'
 """Shell command that starts a daemon detached in its own session, and records its PID in the lab."""
@@ -107,7 +107,7 @@ class Daemon:
                 folder = HOSTS / self.host.name
                 environment = environment | {"NOTIFY_SOCKET": str(folder / descriptor_store.SOCKET)}
                 if init_requests.ask(self.lab, [self.host], "has-kept-sockets"):
-                    argv = [sys.executable, "-m", descriptor_store.__name__, str(folder), *argv]
+                    argv = [*PYTHON, "-m", descriptor_store.__name__, str(folder), *argv]
             files = [str(self.log), str(self._pid_file)]
             entered = self.lab.entered(self.host, ["sh", "-c", _START, "sh", *files, *argv])
             started = subprocess.run(

@@ -8,13 +8,13 @@ A disconnected host's ports are detached from the bridges.
 from __future__ import annotations
 
 import subprocess
-import sys
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from swarmnet.cli.lab import layouts, relay
 from swarmnet.cli.lab.instance import Instance, Kind, host_environment
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.host.runtime.interpreter import PYTHON
 
 TABLE: Final = "bridge swarmnet-lab"
 _GROUPS: Final[dict[str, Kind]] = {"managers": "manager", "workers": "worker"}
@@ -108,7 +108,7 @@ def _port_matches(ports: Sequence[int]) -> list[str]:
 def _start_relay(lab: Instance) -> list[str]:
     """Start the relay unless it runs, and return the commands that add the outgoing port to each mark."""
     ports = _ports(lab, [host.name for host in lab.hosts])
-    _run(lab, "delay packets", [sys.executable, "-m", relay.__name__, *ports])
+    _run(lab, "delay packets", [*PYTHON, "-m", relay.__name__, *ports])
     marks = (
         f'oifname "{port}" meta mark set meta mark | {relay.port_mark(n)}' for n, port in enumerate(ports)
     )

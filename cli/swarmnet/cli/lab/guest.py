@@ -11,12 +11,12 @@ import os
 import shlex
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import Final, Literal
 
 from swarmnet.cli.lab.guest_init import Job
+from swarmnet.host.runtime.interpreter import PYTHON
 
 KERNEL_VARIABLE: Final = "SWARMNET_LAB_KERNEL"
 MEMORY_BYTES: Final = 3 << 30
@@ -60,7 +60,7 @@ def write_job(
         "interactive": is_interactive(),
     }
     (folder / "job.json").write_text(json.dumps(job))
-    init = shlex.join([sys.executable, "-m", "swarmnet.cli.lab.guest_init", str(folder)])
+    init = shlex.join([*PYTHON, "-m", "swarmnet.cli.lab.guest_init", str(folder)])
     (folder / "init").write_text(f"exec {init}\n")
 
 

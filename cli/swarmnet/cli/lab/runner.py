@@ -40,6 +40,7 @@ from swarmnet.cli.lab import (
 from swarmnet.cli.lab.control import Lab
 from swarmnet.cli.lab.instance import DaemonKind, Layout
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
+from swarmnet.host.runtime.interpreter import PYTHON
 from swarmnet.host.system import libc
 
 SETUP_FAILED: Final = 125
@@ -78,7 +79,7 @@ class LabConfig:
     def command_line(self) -> list[str]:
         """Return the command line that starts this lab on the running kernel, without logs and COMMAND."""
         argv = [
-            sys.executable,
+            *PYTHON,
             "-m",
             "swarmnet.cli",
             "lab",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import sys
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from typing import Final
 from swarmnet.api.v1.types_pb2 import RegistryAuth
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import settings
+from swarmnet.host.runtime.interpreter import PYTHON
 from swarmnet.host.system import disk
 from swarmnet.host.system.oom import remove_oom_protection
 
@@ -76,7 +76,7 @@ async def run(
     settings.sources_of(image)  # refuse a forbidden registry without starting a process
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", "-m", *command, stdin=pipe, stdout=pipe, stderr=asyncio.subprocess.STDOUT
+        *PYTHON, "-P", "-m", *command, stdin=pipe, stdout=pipe, stderr=asyncio.subprocess.STDOUT
     )
     remove_oom_protection(process.pid)
     assert process.stdin is not None

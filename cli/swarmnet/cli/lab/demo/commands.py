@@ -13,8 +13,9 @@ from swarmnet.cli.lab import kernel as kernels
 from swarmnet.cli.lab import runner
 from swarmnet.cli.lab.commands import KERNEL_OPTION
 from swarmnet.cli.lab.demo.attacks import ATTACKER, OUTSIDER
+from swarmnet.host.runtime.interpreter import PYTHON
 
-_RUN_STEPS = (sys.executable, "-m", "swarmnet.cli.lab.demo.main")
+_RUN_STEPS = (*PYTHON, "-m", "swarmnet.cli.lab.demo.main")
 
 
 @click.command()
