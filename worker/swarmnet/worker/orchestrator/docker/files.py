@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from pathlib import Path
@@ -14,6 +15,9 @@ from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
 _MODE: Final = 0o444
+SELINUX: Final = Path("/sys/fs/selinux/enforce")
+_CONTAINER_LABEL: Final = b"system_u:object_r:container_file_t:s0"
+"""Any container may read files with this label, but each has only its own mounted."""
 
 
 class SecretFiles:
@@ -42,6 +46,7 @@ class SecretFiles:
             path.write_bytes(spec.blobs[file.id])
             os.chown(path, int(file.uid or 0), int(file.gid or 0))
             path.chmod(file.mode if file.HasField("mode") else _MODE)
+            _label_for_containers(path)
             provided.append((path, file.target))
         return provided
 
@@ -62,3 +67,13 @@ class SecretFiles:
                 flags = _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
                 target = os.fsencode(self._folder)
                 check(libc.mount(b"tmpfs", target, b"tmpfs", flags, b"mode=700"), f"mount {self._folder}")
+
+
+def _label_for_containers(path: Path) -> None:
+    """Let a container read the file under SELinux. A mount option would miss an earlier worker's tmpfs."""
+    if SELINUX.exists():
+        try:
+            os.setxattr(path, "security.selinux", _CONTAINER_LABEL)
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # a policy that lacks the type confines no container
+                raise
