@@ -1,7 +1,6 @@
 """Shutdown, power-off and boot of a lab's hosts. A shutdown follows the shipped systemd units:
 
-swarmnet-shutdown ─┬─► container runtimes ─► swarmnet-worker ─┬─► all other processes ─► power-off
-                   └─► swarmnet-manager ──────────────────────┘
+tasks ─► swarmnet-manager ─► container runtimes ─► swarmnet-worker ─► all other processes ─► power-off
 """
 
 from __future__ import annotations
@@ -78,11 +77,9 @@ def _shut_down(lab: Instance, host: Host) -> None:
             own = daemons[kind].process()
             processes.terminate([each for each in running if each.path == own], STOP_TIMEOUTS_S[kind])
 
-    with ThreadPoolExecutor(1) as pool:
-        manager = pool.submit(stop, "manager")
-        for programs in _RUNTIMES:
-            processes.terminate([each for each in running if each.name in programs], _RUNTIME_TIMEOUT_S)
-        stop("worker")
-        manager.result()
+    stop("manager")
+    for programs in _RUNTIMES:
+        processes.terminate([each for each in running if each.name in programs], _RUNTIME_TIMEOUT_S)
+    stop("worker")
     processes.terminate(processes.on_host(lab, host), _OTHERS_TIMEOUT_S)
     init_requests.ask(lab, [host], "power-off")
