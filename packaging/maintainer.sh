@@ -9,13 +9,22 @@ reload_units() {
 }
 
 # Restart the running daemons. Tasks and their traffic continue.
+# A failure only warns: dpkg would repeat a failed script in each later apt run, and restart the manager each time.
 restart_daemons() {
 	has_systemd || return 0
 	# The worker comes second, because it announces its restart to a manager, which may be this host's.
-	status=0
-	systemctl try-restart swarmnet-manager.service || status=$?
-	systemctl try-restart swarmnet-worker.service swarmnet-docker-api.service swarmnet-docker-read-only.service
-	return $status
+	for unit in swarmnet-manager swarmnet-worker swarmnet-docker-api swarmnet-docker-read-only; do
+		systemctl try-restart $unit.service ||
+			echo "swarmnet: $unit did not start, and systemd keeps trying. Run: journalctl -u $unit" >&2
+	done
+	if systemctl is-active --quiet swarmnet-manager.service && [ "$(manager_state)" = locked ]; then
+		echo "swarmnet: the restart has locked this manager. Before you upgrade the next host, run: swarmnet swarm unlock" >&2
+	fi
+}
+
+manager_state() {
+	env -i /usr/bin/timeout 30 /usr/bin/swarmnet -H unix:///run/swarmnet/manager.sock info \
+		--format '{{.Swarm.LocalNodeState}}' 2>/dev/null
 }
 
 # Tasks keep running unless the host left the swarm first.
