@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH):/usr/sbin:/sbin
 
-.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-host test-kernel test-vm test-applications test-engine explore-docker test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz mutate fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-package test-host test-kernel test-vm test-applications test-engine explore-docker test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz mutate fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use (KERNEL=host|uml|qemu selects the kernel for encrypted labs, in any target):
@@ -80,6 +80,7 @@ Test:
   mutate                  Check that tests notice faults in the security code [ARGS="--resume keys.replay"]
   fresh                   Run the demo on a fresh Debian [RELEASE=trixie RUN_AS=container|user WITHOUT=user-mode-linux TARGETS="demo test"]
   try-guides              Run the commands of the tutorial and the policy walkthrough
+  test-package            Run an encrypted service and the guides' commands from the .deb [DIST=dist]
   try-package             Test the packages in dist/ under systemd (installs 1 GiB) [FROM_DEB=OLDER_FILE ARCH=arm64]
   try-fresh               Install the packages from dist/ on fresh Debian 12 and 13
   try-lowest              Test the lowest allowed library versions
@@ -488,6 +489,9 @@ try-package: setup
 	@command -v systemd-analyze >/dev/null || $(INSTALL) systemd
 	$(INSTALL) rpm
 	packaging/try-package
+
+test-package: setup
+	@packaging/try-bundle
 
 try-fresh: setup
 	@$(INSTALL) debootstrap

@@ -8,9 +8,9 @@
 
 Name: swarmnet
 Version: %{swarmnet_version}
-Release: 1
+Release: %{swarmnet_release}
 Summary: Encrypted overlay network for a fleet of Linux hosts
-License: Apache-2.0
+License: %{swarmnet_licence}
 AutoReqProv: no
 Requires: glibc >= 2.28, libstdc++, iproute, iproute-tc, nftables, util-linux, kmod, libseccomp, ca-certificates
 Requires(preun,postun): coreutils, findutils, grep
@@ -50,6 +50,7 @@ fi
 
 %files
 %defattr(-,root,root,-)
+%config(noreplace) /etc/needrestart/conf.d/swarmnet.conf
 /opt/swarmnet
 /usr/bin/*
 /usr/lib/firewalld/*/*
