@@ -24,6 +24,13 @@ _UNITS: Final = (
     Part("units", "explore timing unit -unit/cli -unit/core -unit/manager", labs=0),
     Part("core", "unit/core scenarios sim", labs=0, niceness=5),  # it never waits, so it fills the gaps
 )
+_COSTLY_UNITS: Final = """
+    explore unit/repo unit/cli/test_memory.py unit/manager/dispatcher/test_deltas.py
+    sim/test_gossip_cut_off.py sim/test_gossip_forger.py sim/test_gossip_sim.py sim/test_leases_sim.py
+    sim/test_raft_sim.py
+"""
+"""`make test` is a newcomer's command, so it leaves the long simulations and the tests of tools to CI."""
+_PLAIN_UNITS: Final = "-root -extended -explore"
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
 _STOCK: Final = "e2e/test_stock_kernel_lab.py"
 _DOCKER: Final = "e2e/test_docker_client.py"
@@ -134,8 +141,15 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
     "test": [
         [
             Part("esp", _ROTATION, "kernel", options=_PATIENT),
-            Part("root", "unit", "root -extended", options=_PATIENT),
-            *(replace(each, markers="-root -extended -explore", options=_PATIENT) for each in _UNITS),
+            *(
+                replace(
+                    each,
+                    paths=f"{each.paths} {without(_COSTLY_UNITS)}",
+                    markers=_PLAIN_UNITS,
+                    options=_PATIENT,
+                )
+                for each in _UNITS
+            ),
         ]
     ],
     "test-extended": [
@@ -149,6 +163,8 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("datapath", f"attack hitless kernel kills {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("qemu", _STOCK, "kernel", lab_kernel="qemu"),
             Part("programs", f"engine kv tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
+            Part("root", "unit", "root -extended", options=_PATIENT),
+            Part("costly", _COSTLY_UNITS, _PLAIN_UNITS, labs=0, niceness=4, options=_PATIENT),
             Part("extended", f"explore unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
             Part("fuzz", f"bench chaos fuzz soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}", labs=0, niceness=4),
         ],
