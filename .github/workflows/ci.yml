@@ -19,6 +19,13 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: make check test-quick
+      - if: failure() || cancelled()
+        run: .ci/collect-logs out /tmp/tests-*
+      - if: failure() || cancelled()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ job.check_run_id }}
+          path: logs.tar.gz
 
   tests:
     strategy:
@@ -27,6 +34,7 @@ jobs:
         include:
           - {targets: demo try-guides test, run-as: container, release: bookworm}
           - {targets: demo test, run-as: root, release: trixie}
+          - {targets: package test-package, run-as: root, release: bookworm}
           - {targets: test-extended, run-as: root, release: bookworm}
     uses: ./.github/workflows/debian.yml
     with:

@@ -40,3 +40,10 @@ jobs:
       - if: inputs.seed
         run: echo "::notice::Repeat this run with make $TARGETS SEED=$SEED"
       - run: sudo --preserve-env=TARGETS,RELEASE,RUN_AS,FROM,SEED,MINUTES env "PATH=$PATH" make fresh "KERNEL=$KERNEL" "WITHOUT=$WITHOUT"
+      - if: failure() || cancelled()
+        run: sudo .ci/collect-logs out/fresh/*/srv/swarmnet/out out/fresh/*/tmp out/fresh/*.log
+      - if: failure() || cancelled()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ job.check_run_id }}
+          path: logs.tar.gz

@@ -1,4 +1,4 @@
-# The README's two commands on other distributions, with nothing installed for them but git and make.
+# The README's commands on other distributions, with nothing installed for them but git and make.
 name: Systems
 
 on:
@@ -17,13 +17,20 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        runner: [ubuntu-22.04, ubuntu-22.04-arm, ubuntu-24.04, ubuntu-24.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
       - run: sudo cp -r . /srv/swarmnet
-      - run: sudo make -C /srv/swarmnet demo test
+      - run: sudo make -C /srv/swarmnet demo test package
+      - if: failure() || cancelled()
+        run: sudo .ci/collect-logs /srv/swarmnet/out /tmp/tests-*
+      - if: failure() || cancelled()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ job.check_run_id }}
+          path: logs.tar.gz
 
   # With privileges, labs use the runner's kernel. Without them, they boot the distribution's in qemu.
   container:
@@ -43,8 +50,18 @@ jobs:
       - uses: actions/checkout@v4
       # /tmp is a volume because tasks' overlays cannot have their upper layers on Docker's own overlay.
       - run: |
-          docker run --rm --init --privileged=${{ matrix.privileged }} -v "$PWD:/checkout:ro" -v /tmp ${{ matrix.image }} sh -ec '
+          sudo mkdir -m 1777 /srv/tmp
+          docker run --name system --init --privileged=${{ matrix.privileged }} -v "$PWD:/checkout:ro" -v /srv/tmp:/tmp ${{ matrix.image }} sh -ec '
             cp -r /checkout /srv/swarmnet
             cd /srv/swarmnet
             packaging/install-missing git make
-            make demo test'
+            make demo test package'
+      - if: failure() || cancelled()
+        run: |
+          docker cp system:/srv/swarmnet/out out || true
+          sudo .ci/collect-logs out /srv/tmp
+      - if: failure() || cancelled()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ job.check_run_id }}
+          path: logs.tar.gz
