@@ -129,7 +129,10 @@ _NIGHTLY_SIM: Final = " ".join(
 )
 _NIGHTLY_PLANS: Final = " ".join(  # the plan `disks`, kernel/test_datapath_balancers.py, and unit tests
     f"explore/test_explore.py::test_actions_and_faults_break_no_invariant[{each}]"
-    for each in ("connections", "loss", "quorum", "sole-manager", "stalled-managers")
+    for each in (
+        *("absences", "connections", "loss", "quorum", "sole-manager", "stalled-managers"),
+        *("fallback", "router"),  # test_underlays.py and test_home_router.py in e2e
+    )
 )
 
 _WITHOUT_SLOW_CHECKS: Final = without(f"{_NIGHTLY_FAULTS} {_NIGHTLY_SIM}")
