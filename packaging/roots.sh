@@ -14,11 +14,12 @@ make_root() {
 	root=$PWD/out/fresh/${2:-$1}
 	rm -rf --one-file-system "$root"
 	cp -a "$original" "$root"
+	copy_host_settings
+	[ "$1" != bullseye ] || return 0 # its apt hangs on the following source
 	# Name the mirror in a list, as Debian's cloud images do.
 	mkdir -p "$root/etc/apt/mirrors"
 	awk '$1 == "deb" { print $2; exit }' "$root/etc/apt/sources.list" >"$root/etc/apt/mirrors/debian.list"
 	echo "deb mirror+file:///etc/apt/mirrors/debian.list $1 main" >"$root/etc/apt/sources.list"
-	copy_host_settings
 }
 
 # copy_host_settings: copy this machine's certificates and its apt, pip and DNS settings into $root.

@@ -68,7 +68,7 @@ class Part:
         argv += ["-m", " and ".join([*needed, *(f"not {each}" for each in excluded)])]
         argv += [f"--deselect={TESTS.name}/{each}" for each in self._deselected()]
         argv += [f"{TESTS}/{each}" for each in self.collected()]
-        if "kernel" in needed or self.needs_esp or ("root" in needed and kernel.missing_privilege()):
+        if "kernel" in needed or self.needs_esp:
             return [
                 str(Path(sys.executable).with_name("swarmnet")),
                 "lab",

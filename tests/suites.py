@@ -29,7 +29,7 @@ _COSTLY_UNITS: Final = """
     sim/test_gossip_cut_off.py sim/test_gossip_forger.py sim/test_gossip_sim.py sim/test_leases_sim.py
     sim/test_raft_sim.py
 """
-"""`make test` is a newcomer's command, so it leaves the long simulations and the tests of tools to CI."""
+"""The long simulations and tests of tools, which run in `test-extended` to keep `make test` short."""
 _PLAIN_UNITS: Final = "-root -extended -explore"
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
 _STOCK: Final = "e2e/test_stock_kernel_lab.py"

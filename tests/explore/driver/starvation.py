@@ -18,7 +18,7 @@ _SUSPICION: Final = re.compile(r'event="member does not answer" node="?([\w, ]+)
 
 
 class Starvation:
-    """A suspicion on a machine that keeps up is not recorded, so it still fails the round."""
+    """Records the suspicions that workers log while the run queue is long. Others excuse nothing."""
 
     def __init__(self, logs: Path, loadavg: Path = Path("/proc/loadavg")) -> None:
         self._logs, self._loadavg = [*logs.glob("w[0-9]*.log"), *logs.glob("*.worker.log")], loadavg

@@ -97,7 +97,11 @@ class Trial:
         """Return the host of a running task, PENDING for one that says why it fits nowhere, or the state."""
         if task.state == task.desired_state == types.TASK_STATE_RUNNING:
             return next(host for host, each in self.nodes.items() if each.meta.id == task.node_id)
-        if task.state == types.TASK_STATE_PENDING and task.reason == types.TASK_REASON_NO_NODE:
+        if (
+            task.state == types.TASK_STATE_PENDING
+            and task.message
+            and task.reason == types.TASK_REASON_NO_NODE
+        ):
             return PENDING
         return types.TaskState.Name(task.state)
 

@@ -60,7 +60,7 @@ async def ask_worker(run_dir: Path, state_dir: Path) -> None:
             while await asyncio.wait_for(reader.read(1), SILENCE_S):
                 pass
     except OSError as error:
-        if await asyncio.to_thread(state_dir.exists):  # it does not on a host with only a manager
+        if await asyncio.to_thread(state_dir.exists):  # a manager-only host has no worker state
             log.warning("no worker withdraws the tasks before they stop", error=str(error) or "no answer")
 
 
