@@ -1,4 +1,4 @@
-"""docs/services.md lists exactly the extra capabilities that a service may add."""
+"""docs/service-reference.md lists exactly the extra capabilities that a service may add."""
 
 from __future__ import annotations
 
@@ -10,6 +10,6 @@ from swarmnet.core.orchestrator.privileges import OPTIONAL_CAPABILITIES
 
 
 def test_manual_lists_the_capabilities_that_cap_add_accepts() -> None:
-    page = (ROOT / "docs/services.md").read_text()
+    page = (ROOT / "docs/service-reference.md").read_text()
     listed = page.partition("It also accepts ")[2].partition(".")[0]
     assert set(re.findall(r"[A-Z_]{4,}", listed)) == OPTIONAL_CAPABILITIES
