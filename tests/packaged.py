@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 from tests.e2e import forensics
+from tests.unit.image_layouts import file, packed
 from tests.waiting import eventually
 
 from swarmnet.lab import Lab
@@ -39,6 +40,15 @@ def check_encrypted_service():
     assert swarmnet("encryption verify net").split().count("encrypted") == 2
 
 
+def check_damaged_archive():
+    # The bundled Python is newer than the tests', and its tarfile has other internals.
+    damaged = packed([file("a"), file("b")]).replace(b"b\0", b"c\0", 1)
+    program = PREFIX / "bin/swarmnet"
+    load = [program, "lab", "exec", "w1", "--", program, "image", "load"]
+    ran = subprocess.run(load, input=damaged, capture_output=True, check=False)
+    assert b"bad checksum" in ran.stdout + ran.stderr, ran
+
+
 def check_wiping(worker):
     # Python has its own allocator for small objects, which only PYTHONMALLOC turns off.
     values = {f"s{size}": secrets.token_hex(size // 2) for size in (350, 400, 450, 30_000)}
@@ -57,6 +67,7 @@ def main():
     assert Path(f"/proc/{worker}/cmdline").read_text().startswith(f"{PREFIX}/")
     check_component_list()
     check_encrypted_service()
+    check_damaged_archive()
     check_wiping(worker)
     print("the package runs an encrypted service, ignores the user's libraries, and wipes freed memory")
 

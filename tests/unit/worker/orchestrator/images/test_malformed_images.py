@@ -29,7 +29,7 @@ def listing(name: str, document: object) -> bytes:
 
 ARCHIVES = {
     "unexpected end of data": lambda: header(b"Z", size=str(2**70)),
-    "negative size": lambda: header(size="-1"),
+    "negative size|invalid offset": lambda: header(size="-1"),  # newer Pythons notice it first
     "invalid extended header": lambda: header(uid="0")[:-512] * 2000,
     "is not valid JSON": lambda: packed([file("manifest.json", b"[" * 100_000)]),
     "larger than 4 MiB": lambda: packed([file("manifest.json", bytes((4 << 20) + 1))]),

@@ -43,11 +43,11 @@ class _Header(tarfile.TarInfo):
     """A header whose damage is an error. `tarfile` takes it for the archive's end, and drops the rest."""
 
     @classmethod
-    def frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str) -> Self:
+    def fromtarfile(cls, archive: tarfile.TarFile, /) -> Self:  # newer Pythons bypass `frombuf`
         try:
-            return super().frombuf(buf, encoding, errors)
+            return super().fromtarfile(archive)
         except tarfile.HeaderError as error:
-            if any(buf):
+            if any(cast("_Forward", archive.fileobj).last_read):
                 raise tarfile.ReadError(str(error)) from error
             raise
 
@@ -61,6 +61,7 @@ class _Forward:
     def __init__(self, stream: IO[bytes]) -> None:
         self._stream = stream
         self._position = 0
+        self.last_read = b""
 
     def tell(self) -> int:
         return self._position
@@ -76,7 +77,7 @@ class _Forward:
             raise tarfile.ReadError("an entry has a negative size")
         if size > _PIECE_BYTES:  # a header can claim any size, so allocate only what arrives
             return b"".join(self.pieces(size))
-        data = self._stream.read(size)
+        self.last_read = data = self._stream.read(size)
         self._position += len(data)
         return data
 
