@@ -27,9 +27,11 @@ _UNITS: Final = (
 _COSTLY_UNITS: Final = """
     explore unit/repo unit/cli/test_memory.py unit/manager/dispatcher/test_deltas.py
     sim/test_gossip_cut_off.py sim/test_gossip_forger.py sim/test_gossip_sim.py sim/test_leases_sim.py
-    sim/test_raft_sim.py
+    sim/test_raft_sim.py sim/test_gossip_bad_worker.py sim/test_gossip_direct.py sim/test_rotation_sim.py
+    sim/test_slots_sim.py unit/core/network/test_paths.py unit/manager/cluster/test_released_state.py
+    unit/manager/raft
 """
-"""The long simulations and tests of tools, which run in `test-extended` to keep `make test` short."""
+"""The long simulations, Raft's tests and the tests of tools, which `make test` leaves to `test-extended`."""
 _PLAIN_UNITS: Final = "-root -extended -explore"
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
 _STOCK: Final = "e2e/test_stock_kernel_lab.py"
@@ -152,6 +154,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
                     options=_PATIENT,
                 )
                 for each in _UNITS
+                if each.name != "raft"
             ),
         ]
     ],
