@@ -18,7 +18,7 @@ nav:
       - Workloads: [services.md, volumes.md, volume-backups.md, stacks.md, images.md, docker.md, runtimes.md, store-mode.md, api.md]
       - Operations: [production.md, cluster.md, remote-access.md, certificates.md, recovery.md, upgrade.md, monitoring.md, sick-hosts.md, troubleshooting.md]
   - Reference:
-      - Timers, limits and exceptions: [network-reference.md, underlay-reference.md, encryption-reference.md, policy-reference.md, stack-reference.md, image-reference.md, runtime-reference.md, runtime-dns.md, cluster-reference.md, performance.md]
+      - Timers, limits and exceptions: [host-reference.md, package-reference.md, network-reference.md, underlay-reference.md, encryption-reference.md, policy-reference.md, service-reference.md, stack-reference.md, image-reference.md, runtime-reference.md, runtime-dns.md, volume-reference.md, cluster-reference.md, recovery-reference.md, upgrade-reference.md, lab-reference.md, performance.md]
       - Interfaces:
           - Commands: commands.md
           - formatting.md

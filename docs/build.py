@@ -375,7 +375,9 @@ def _exists(target: Path, anchor: str) -> bool:
 
 def broken_links() -> Iterator[str]:
     """Yield each Markdown link, and each mention of the manual in source code, whose target is missing."""
-    for page in sorted((*ROOT.glob("*.md"), *ROOT.glob("bench/*.md"), *DOCS.rglob("*.md"))):
+    for page in sorted(
+        (*ROOT.glob("*.md"), *ROOT.glob("bench/*.md"), *ROOT.glob("tests/**/README.md"), *DOCS.rglob("*.md"))
+    ):
         for link in sorted(set(_LINK.findall(_prose(page)))):
             file, _, anchor = link.partition("#")
             if not _exists(page.parent / file if file else page, anchor):

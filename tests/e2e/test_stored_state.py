@@ -1,4 +1,4 @@
-"""Each row of "Where state is stored" in docs/concepts.md, through killed and restarted daemons.
+"""Each row of "Where state is stored" in docs/host-reference.md, through killed and restarted daemons.
 
 The tests share one lab, and run in order: each fixture takes the lab one fault further. The rows that need
 ESP are checked in the lab of test_saved_state.py.
@@ -57,7 +57,7 @@ def test_each_row_has_a_check_that_runs_on_every_change():
             with_esp.test_switched_network_stays_encrypted_after_an_older_backup_is_restored
         ],
     }
-    page = (Path(__file__).parents[2] / "docs/concepts.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/host-reference.md").read_text()
     section = page.partition("## Where state is stored\n")[2].partition("\n## ")[0]
     assert set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE)[2:]) == checks.keys()
     for test in chain(*checks.values()):

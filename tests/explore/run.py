@@ -7,7 +7,7 @@
 
 Each seed is an episode in a new lab. Odd seeds have one manager with its own worker, even seeds have three.
 Every third has ESP, in user-mode-linux if necessary, and every third of those a worker behind a home router.
-CONTRIBUTING.md says how to read a failure.
+README.md in this directory says how to read a failure.
 """
 
 from __future__ import annotations

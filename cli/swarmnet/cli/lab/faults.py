@@ -151,5 +151,5 @@ def _run(lab: Instance, purpose: str, argv: Sequence[str], lines: Iterable[str] 
     if done.returncode:
         raise FailedPrecondition(
             f"cannot {purpose}: {done.stderr.strip()}",
-            hint="Network faults need root, the package nftables, and the kernel features in docs/labs.md.",
+            hint="Network faults need root, nftables, and the kernel features in docs/lab-reference.md.",
         )
