@@ -1,3 +1,4 @@
+# Zensical's configuration. Build the site with `make docs`.
 site_name: swarmnet
 site_dir: out/site
 exclude_docs: |
@@ -5,27 +6,69 @@ exclude_docs: |
   __pycache__/
 use_directory_urls: false
 theme:
-  name: mkdocs
-  color_mode: auto
-  user_color_mode_toggle: true
-  highlightjs: false
-markdown_extensions: [tables, fenced_code, {toc: {permalink: true}}]
-validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
+  font: false  # web fonts would come from another host
+  icon: {logo: lucide/network}
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: lucide/moon, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: lucide/sun, name: Switch to light mode}
+plugins: [search, offline]
+extra:
+  polyfills: [theme/iframe-worker.js]
+extra_css: [theme/manual.css]
+markdown_extensions:
+  - tables
+  - toc: {permalink: true}
+  - pymdownx.highlight: {pygments_lang_class: true}
+  - pymdownx.superfences
+  - docs.theme.extension:Manual
 nav:
-  - Getting started: [index.md, tutorial.md, labs.md, install.md, concepts.md]
+  - Getting started:
+      - Overview: index.md
+      - concepts.md
+      - tutorial.md
+      - install.md
+      - labs.md
   - Guides:
       - Networking: [networks.md, underlay.md, encryption.md, policy.md, egress-policy.md]
-      - Workloads: [services.md, volumes.md, volume-backups.md, stacks.md, images.md, docker.md, runtimes.md, store-mode.md, api.md]
-      - Operations: [production.md, cluster.md, remote-access.md, certificates.md, recovery.md, upgrade.md, monitoring.md, sick-hosts.md, troubleshooting.md]
+      - Workloads: [services.md, stacks.md, images.md, volumes.md, volume-backups.md]
+      - Other tools: [docker.md, runtimes.md, store-mode.md, api.md]
+      - Operations: [production.md, cluster.md, remote-access.md, certificates.md, recovery.md, upgrade.md, monitoring.md, sick-hosts.md]
+      - troubleshooting.md
   - Reference:
-      - Timers, limits and exceptions: [host-reference.md, package-reference.md, network-reference.md, underlay-reference.md, encryption-reference.md, policy-reference.md, service-reference.md, stack-reference.md, image-reference.md, runtime-reference.md, runtime-dns.md, volume-reference.md, cluster-reference.md, recovery-reference.md, upgrade-reference.md, lab-reference.md, performance.md]
       - Interfaces:
           - Commands: commands.md
           - formatting.md
           - docker-options.md
-          - API reference: api-reference.md
+          - API: api-reference.md
           - Metrics: metrics.md
           - events.md
           - Log events: log-events.md
-      - Security: [security.md, audit.md, security-testing.md, wire-formats.md]
+      - Timers and limits:
+          - Hosts: host-reference.md
+          - Packages: package-reference.md
+          - Networks: network-reference.md
+          - Underlay: underlay-reference.md
+          - Encryption: encryption-reference.md
+          - Policy: policy-reference.md
+          - Services: service-reference.md
+          - Stacks: stack-reference.md
+          - Images: image-reference.md
+          - Volumes: volume-reference.md
+          - Runtimes: runtime-reference.md
+          - Runtimes' DNS: runtime-dns.md
+          - Cluster: cluster-reference.md
+          - Recovery: recovery-reference.md
+          - Upgrades: upgrade-reference.md
+          - Labs: lab-reference.md
+          - Performance: performance.md
+      - Security:
+          - Threat model: security.md
+          - audit.md
+          - security-testing.md
+          - wire-formats.md
   - Design: [design/raft.md, design/gossip.md, design/threading.md]

@@ -3,7 +3,8 @@
     python docs/build.py            rewrite the generated pages in docs/
     python docs/build.py --check    fail if a generated page is stale, and change no tracked file
 
-Both forms exit with status 1 if a link or a reference to the manual is broken.
+Both forms exit with status 1 if a link or a reference to the manual is broken, if a page is missing from
+the navigation, or if the site would load anything from another host.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import argparse
 import ast
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -43,6 +45,7 @@ from swarmnet.worker import command as worker
 
 ROOT: Final = Path(__file__).parents[1]
 DOCS: Final = ROOT / "docs"
+SITE: Final = ROOT / "out/site"
 _LEVELS: Final = {"debug": 0, "info": 1, "warning": 2, "error": 3, "exception": 3}
 _LEVEL_NAMES: Final = ("debug", "info", "warning", "error")
 _HELP_WIDTH: Final = 100
@@ -389,6 +392,47 @@ def broken_links() -> Iterator[str]:
                     yield f"{path.relative_to(ROOT)}: not in the manual: {name} {heading}"
 
 
+# The site
+
+_REMOTE: Final = re.compile(
+    r"""
+    (?: <(?!a\s)\w+\s[^<>]*?\b(?:src|srcset|href|data|poster)= | url\( | @import\s* )
+    ["']? ((?:https?:)?//[^\s"')>]+)
+    """,
+    re.VERBOSE,
+)
+"""A resource with a host name in HTML, SVG or CSS. Links for the reader to follow do not match."""
+_REMOTE_FEATURE: Final = re.compile(r'class="(md-source|mermaid|glightbox|pyodide)[" ]')
+"""Markup for which the theme's script calls GitHub's API or loads a library from a CDN."""
+
+
+def pages_outside_navigation() -> Iterator[str]:
+    """Yield a message for each page that mkdocs.yml omits. Zensical does not check that."""
+    listed = set(re.findall(r"[\w/-]+\.md", (ROOT / "mkdocs.yml").read_text()))
+    pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
+    yield from (f"docs/{page} is not in the nav of mkdocs.yml" for page in sorted(pages - listed))
+    yield from (f"mkdocs.yml: no such page: {page}" for page in sorted(listed - pages))
+
+
+def remote_resources(site: Path) -> Iterator[str]:
+    """Yield a message for each resource that a built site would load from another host."""
+    for path in sorted(site.rglob("*")):
+        if path.suffix in {".html", ".css", ".svg"}:
+            text = path.read_text()
+            for found in (*_REMOTE.findall(text), *_REMOTE_FEATURE.findall(text)):
+                yield f"{path.relative_to(site)}: loads from another host: {found}"
+
+
+def build_site() -> None:
+    """Build the site, or exit if Zensical warns."""
+    command = [sys.executable, "-m", "zensical", "build", "--strict", "--clean"]
+    status = subprocess.run(command, cwd=ROOT, check=False).returncode
+    # Zensical cannot put its cache elsewhere, and the source distribution would include it.
+    shutil.rmtree(ROOT / ".cache", ignore_errors=True)
+    if status:
+        sys.exit(status)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description="Generate and check the manual.")
     parser.add_argument("--check", action="store_true", help="fail if a generated page is stale")
@@ -400,11 +444,13 @@ def main() -> int:
             page.write_text(text)
         elif not page.is_file() or page.read_text() != text:
             problems.append(f"docs/{name} is stale: run `make docs`")
-    problems += broken_links()
+    problems += [*broken_links(), *pages_outside_navigation()]
+    if not problems:
+        build_site()
+        problems += remote_resources(SITE)
     if problems:
         sys.exit("\n".join(problems))
-    mkdocs = [sys.executable, "-m", "mkdocs", "build", "--strict", "-f", ROOT / "mkdocs.yml"]
-    return subprocess.run(mkdocs, check=False).returncode
+    return 0
 
 
 if __name__ == "__main__":
