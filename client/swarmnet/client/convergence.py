@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable
 from typing import Final, Protocol, Self, TypeAlias
 
@@ -9,6 +10,7 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.control import BlockingCall
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, NotFound
+from swarmnet.core.orchestrator.failure_advice import failure_advice, paused_advice, was_last_failure_a_crash
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.orchestrator.task_display import state_name, task_name
@@ -136,12 +138,20 @@ class Convergence:
         """Report whether the service is done only because it is global and has no task yet."""
         return self._service.spec.mode not in REPLICATED and not self._tasks and self.done()
 
+    def has_crashed(self) -> bool:
+        """Report whether the service's last failure was a crash, which its logs may explain."""
+        return was_last_failure_a_crash(self._tasks.values())
+
+    def advice(self) -> str:
+        """Return how to find out why the service has not converged."""
+        return failure_advice(self._service.spec.name or self.service_id, crashed=self.has_crashed())
+
     def overdue(self) -> DeadlineExceeded:
         self._refresh()
         name, running = self._service.spec.name, len(self._converged)
         return DeadlineExceeded(
             f"service {name or self.service_id} has only {running} of {self._wanted()} tasks ready",
-            hint=f"Run `swarmnet service ps {self.service_id}` to see why.",
+            hint=self.advice(),
         )
 
     def done(self) -> bool:
@@ -155,8 +165,8 @@ class Convergence:
             name, why = self._service.spec.name, task.message or state_name(task.state).lower()
             raise FailedPrecondition(
                 f"task {task_name(name, task.slot, task.node_id)} will not be restarted: {why}",
-                hint=f"Run `swarmnet service logs {name}` to see its output, and "
-                f"`swarmnet service update --force {name}` to restart it.",
+                hint=f"{self.advice()} Restart it with "
+                f"`swarmnet service update --force {shlex.quote(name)}`.",
             )
         return len(self._current) == self._wanted() == len(self._converged)
 
@@ -166,14 +176,12 @@ class Convergence:
             what = "rollback" if status.state == types.UPDATE_STATE_ROLLBACK_PAUSED else "update"
             raise FailedPrecondition(
                 f"service {what} paused: {status.message}{self._undone()}",
-                hint=f"Run `swarmnet service ps {name}` to see why. Resume with `swarmnet service update "
-                f"{name}`, "
-                f"or revert with `swarmnet service rollback {name}`.",
+                hint=f"{self.advice()} {paused_advice(name)}",
             )
         if status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED and not self._back:
             raise FailedPrecondition(
                 f"service rolled back: {self._reason or status.message}{self._undone()}",
-                hint=f"Run `swarmnet service ps {name}` to see why.",
+                hint=self.advice(),
             )
         if status.state == types.UPDATE_STATE_ROLLBACK_STARTED:
             self._reason = status.message

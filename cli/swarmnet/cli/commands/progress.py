@@ -9,11 +9,12 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Final, Protocol, TextIO, TypeVar
 
 from swarmnet.cli.connection.manager import Manager
+from swarmnet.cli.output.printing import echo
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 from swarmnet.core.text.plain import plain
 
@@ -55,10 +56,16 @@ class Operation(Displayable, Protocol):
     def done(self) -> bool: ...
 
 
-def follow(manager: Manager, followed: Operation, out: TextIO | None, stable_s: float = 0) -> None:
+def follow(
+    manager: Manager,
+    followed: Operation,
+    out: TextIO | None,
+    stable_s: float = 0,
+    hints: Callable[[], Sequence[str]] = tuple,
+) -> None:
     """Display progress on `out`, if given, until the operation is done and has stayed so for `stable_s`.
 
-    Raise Unavailable if no manager responds.
+    `hints` returns the advice to show with the progress. Raise Unavailable if no manager responds.
     """
     screen = Screen(out, wraps=True)
     failures = 0
@@ -66,11 +73,11 @@ def follow(manager: Manager, followed: Operation, out: TextIO | None, stable_s: 
         try:
             with closing(manager.changes(followed.kinds)) as events:
                 followed.load(manager)
-                screen.show(followed)
+                screen.show(followed, hints())
                 while not _is_stable(manager, followed, stable_s):
                     followed.apply_event(next(events))
                     failures = 0
-                    screen.show(followed)
+                    screen.show(followed, hints())
                 return
         except (Unavailable, OutcomeUnknown):
             if failures == len(RETRY_DELAYS_S):
@@ -103,16 +110,22 @@ class Screen:
         self._rows = 0
         self._terminal = out is not None and out.isatty() and os.environ.get("TERM") != "dumb"
         self._shown: list[str] = []
+        self._hinted: set[str] = set()
 
-    def show(self, shown: Displayable) -> None:
+    def show(self, shown: Displayable, hints: Sequence[str] = ()) -> None:
+        """Display the lines. Hints stay below them on a terminal, and otherwise go to standard error once."""
         if self._out is None:
             return
-        lines = [plain(line, "\t") for line in shown.lines(bars=self._terminal)]
-        if lines == self._shown:
-            return
-        self._out.writelines(self._redrawn(lines) if self._terminal else self._changed(lines))
-        self._out.flush()
-        self._shown = lines
+        below = hints if self._terminal else ()  # a redraw would erase what standard error wrote there
+        lines = [plain(line, "\t") for line in (*shown.lines(bars=self._terminal), *below)]
+        if lines != self._shown:
+            self._out.writelines(self._redrawn(lines) if self._terminal else self._changed(lines))
+            self._out.flush()
+            self._shown = lines
+        for hint in () if self._terminal else hints:
+            if hint not in self._hinted:
+                self._hinted.add(hint)
+                echo(hint, err=True)
 
     def _redrawn(self, lines: Sequence[str]) -> Iterator[str]:
         import shutil

@@ -255,6 +255,7 @@ def test_deploy_waits_for_the_services(
         host.fakes[0].events.put(control.WatchEvent(index=index, task=task))
     result = deploy(host, "--detach=false")
     assert (result.status, error in result.err) == (bool(error), True)
+    assert ("`swarmnet service logs shop_web`" in result.err) == bool(error)
     assert result.out.endswith("verify: Stack shop converged\n") != bool(error)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import Final
 
 import click
@@ -48,10 +47,7 @@ class ImageConvergence(Convergence):
             if not super().done():
                 return False
         except FailedPrecondition as error:  # its advice needs an operator's rights
-            error.hint = (
-                f"Run `swarmnet service ps {shlex.quote(self.service.spec.name)}` to see why. "
-                "Then give --image a tag that works."
-            )
+            error.hint = f"{self.advice()} Then give --image a tag that works."
             raise
         spec = self.service.spec
         wanted, actual = (pinned(each.image, each.image_digest) for each in (self._requested or spec, spec))
