@@ -18,13 +18,12 @@ from urllib.request import urlopen
 import pytest
 from tests.e2e.browser import Page, browser
 from tests.e2e.cli import run_cli
-from tests.e2e.dashboard_screenshots import served, with_flows
+from tests.e2e.dashboard_server import served
 from tests.e2e.labs import SWARMNET, Swarm, run_dir
 from tests.e2e.swarm_secrets import PASSPHRASE, secrets_of_state, state_in
 from tests.timeouts import TIMEOUT_S
 from tests.unit.dashboard_swarm import snapshot
 
-from swarmnet.cli.dashboard.gauges import History
 from swarmnet.lab import running
 
 SECRET_VALUE = "correct-horse-battery"
@@ -170,13 +169,11 @@ def test_a_browser_on_this_machine_reaches_the_dashboard_of_a_lab(swarm: Swarm) 
 
 
 def test_300_nodes_are_legible_and_navigable_by_keyboard(tmp_path: Path) -> None:
-    with served(with_flows(snapshot(300)), History()) as url, browser(tmp_path) as page:
+    with served(snapshot(300)) as (url, _), browser(tmp_path) as page:
         page.set_viewport(1440, 900, "dark")
         page.open(url)
         page.wait_for("document.querySelectorAll('.workers .node').length === 300")
         assert page.evaluate(ILLEGIBLE_NAMES) == []
-        denied = page.wait_for("document.querySelector('.flows svg .denied')?.textContent")
-        assert denied == "web → cache 6379/tcp: denied"
         page.evaluate("document.querySelector('[data-node=w1]').focus()")
         for key in ("ArrowRight", "ArrowDown", "ArrowRight", "ArrowUp", "Enter"):
             page.press(key)

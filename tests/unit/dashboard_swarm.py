@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from tests.unit.sample_swarm import NOW_S, meta
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import encryption_pb2 as encryption
+from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.dashboard.snapshot import Snapshot
@@ -20,6 +23,20 @@ EPOCH: Final = 7
 SERVICES: Final = ("web", "api", "cache", "jobs")
 _IMAGES: Final = ("nginx:1.27", "registry.example.com/shop/api:2.14.1", "redis:7", "host")
 _GIB: Final = 1 << 30
+_VERDICTS: Final = {">": flows.VERDICT_ALLOWED, "!": flows.VERDICT_DENIED, "?": flows.VERDICT_WOULD_DENY}
+THREE_TIERS: Final = "web>api:80 api>cache:6379 web!cache:6379"
+THIRTY_SERVICES: Final = """
+    @attached>proxy:443 @unknown!proxy:22 proxy>web:80,443 proxy>admin:8443 proxy>api:80,443,8080,9090,9091
+    web>api:80 web>search:9200 web>cache:6379 web!db:5432 admin>users:8000 admin?reports:8000 api>users:8000
+    api>orders:8000 api!orders:22 api>catalog:8000 api>cart:8000 api>search:9200 users>users-db:5432
+    users>mail:25 cart>cache:6379 catalog>db:5432 catalog>images:8000 images>storage:9000 orders>db:5432
+    orders>payments:8000 payments>orders:8000 orders>queue:5672 orders>stock:8000 stock>db:5432
+    jobs>queue:5672 jobs>mail:25 jobs>shipping:8000 shipping>stock:8000 payments>ledger:5432
+    payments>pay.example.com:443 mail!203.0.113.9:25 search>search:9300 db>db:5432 reports>warehouse:9000
+    cache!api:80 web>recommendations-for-returning-customers-blue:8000
+    web>recommendations-for-returning-customers-green:8000 monitor>proxy:9100 monitor?jobs:9100
+    cron>jobs:8000 cron>exports:8000 backup migrate
+"""
 
 
 def snapshot(workers: int) -> Snapshot:
@@ -51,6 +68,7 @@ def snapshot(workers: int) -> Snapshot:
             [
                 _key("gossip", "gossip", [each.node.meta.id for each in nodes], 1),
                 *(_key(ids[name], name, holders, i + 2) for i, (name, holders) in enumerate(held.items())),
+                _key(ids["metrics"], "metrics", [], 1),
             ],
         ),
         tasks,
@@ -58,6 +76,39 @@ def snapshot(workers: int) -> Snapshot:
         _health([each.node for each in nodes[3:]], NOW_S + 30),
         _health([each.node for each in nodes[3:]], NOW_S + 15),
     )
+
+
+def with_flows(swarm: Snapshot, application: str, network: str = "backend") -> Snapshot:
+    """Return the snapshot with the services and flows of `application` on a network that enforces a policy.
+
+    Each word is a service without flows, or `SOURCE>DESTINATION:PORTS`. `!` instead of `>` means denied, and
+    `?` would-deny. A destination with a dot is outside the swarm.
+    """
+    chosen = next(each for each in swarm.swarm.networks if each.name == network)
+    chosen.options["policy"] = "enforce"
+    recorded, names = control.ListFlowsResponse(), set()
+    for word in application.split():
+        if not (flow := re.fullmatch(r"(.+)([>!?])(.+):([\d,]+)", word)):
+            names.add(word)
+            continue
+        source, verdict, destination, ports = flow.groups()
+        names |= {source, destination}
+        for port in ports.split(","):
+            recorded.flows.add(
+                source=source,
+                destination=destination,
+                protocol=types.RULE_PROTOCOL_TCP,
+                port=int(port),
+                verdict=_VERDICTS[verdict],
+                egress="." in destination,
+            )
+    services = list(swarm.swarm.services)
+    for name in sorted(names - set(SERVICES)):
+        if not re.search("[@.]", name):
+            spec = types.ServiceSpec(name=name, image="host", replicas=1, networks=[chosen.meta.id])
+            service = types.Service(meta=meta(name), spec=spec)
+            services.append(control.ServiceView(service=service, running=1, desired=1))
+    return replace(swarm, swarm=replace(swarm.swarm, services=services), flows={chosen.meta.id: recorded})
 
 
 def crash(swarm: Snapshot, service: str, times: int, message: str) -> None:

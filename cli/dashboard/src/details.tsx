@@ -88,7 +88,7 @@ function Tunnels({ node, view }: { node: Node; view: View }) {
         {[...alike.entries()].map(([key, { network, epoch, state, peers }]) => (
           <tr key={key} class={state}>
             <th scope="row">{network}</th>
-            <td>{epoch > 0 && <span class="epoch">{epoch}</span>}</td>
+            <td>{epoch > 0 && <span class="epoch">epoch {epoch}</span>}</td>
             <td>
               {STATE_LABELS[state]} <small title={named(peers).join(", ")}>to {firstFew(named(peers), 3)}</small>
             </td>

@@ -1,55 +1,66 @@
-import type { Edge, Graph } from "./view";
+import type { Edge, Graph, Verdict } from "./view";
 
-const ROW = 28;
-const WIDTH = 320;
-const LEFT = 104;
-const RIGHT = WIDTH - LEFT;
-const NAME_LENGTH = 14;
-/** Vertical offsets, which keep the edges between one pair of services apart. */
-const OFFSETS = { allowed: 0, denied: 6, "would-deny": -6 };
+export const VERDICTS: Record<Verdict, string> = {
+  allowed: "allowed",
+  "would-deny": "would be denied",
+  denied: "denied",
+  unknown: "unknown verdict",
+};
 
-const describe = (edge: Edge) => `${edge.source} → ${edge.destination} ${edge.ports}: ${edge.verdict}`;
+const MARKS: Record<Verdict, string> = {
+  allowed: "M1.5 5.5l2.5 2.5l4.5-6",
+  "would-deny": "M5 1v4.5M5 8.5v.1",
+  denied: "M2 2l6 6M8 2l-6 6",
+  unknown: "M2 5h6",
+};
 
-/** The service graph of a network, with clients on the left and servers on the right. */
-export function Flows({ graph: { name, mode, edges, warnings } }: { graph: Graph }) {
-  const sources = [...new Set(edges.map((edge) => edge.source))].sort();
-  const destinations = [...new Set(edges.map((edge) => edge.destination))].sort();
-  const height = ROW * Math.max(sources.length, destinations.length);
-  const y = (column: string[], service: string) => ((column.indexOf(service) + 0.5) * height) / column.length;
-  const labels = (column: string[], x: number, anchor: string) =>
-    column.map((service) => (
-      <text key={service} x={x} y={y(column, service)} text-anchor={anchor}>
-        <title>{service}</title>
-        {service.length > NAME_LENGTH ? `…${service.slice(1 - NAME_LENGTH)}` : service}
-      </text>
-    ));
+export const describe = (edge: Edge) => `${edge.source} → ${edge.destination} ${edge.ports}: ${VERDICTS[edge.verdict]}`;
+
+/** The symbol of a verdict, for readers who cannot tell the colours apart. */
+export function Mark({ verdict }: { verdict: Verdict }) {
   return (
-    <section class="flows" aria-label={`Flows on ${name}`}>
-      <h2>
-        Flows on {name} <small>{mode}</small>
-      </h2>
-      {edges.length ? (
-        <svg viewBox={`0 0 ${WIDTH} ${height}`} role="img" aria-label={edges.map(describe).join("; ")}>
-          {edges.map((edge) => {
-            const from = y(sources, edge.source) + OFFSETS[edge.verdict];
-            const to = y(destinations, edge.destination) + OFFSETS[edge.verdict];
-            return (
-              <g key={describe(edge)} class={edge.verdict}>
-                <title>{describe(edge)}</title>
-                <path d={`M${LEFT} ${from}C${WIDTH / 2} ${from} ${WIDTH / 2} ${to} ${RIGHT - 6} ${to}`} />
-                <polygon points={`${RIGHT},${to} ${RIGHT - 6},${to - 3} ${RIGHT - 6},${to + 3}`} />
-              </g>
-            );
-          })}
-          {labels(sources, LEFT - 6, "end")}
-          {labels(destinations, RIGHT + 6, "start")}
-        </svg>
-      ) : (
-        <p class="none">None yet</p>
-      )}
+    <svg class="mark" viewBox="0 0 10 10" aria-hidden="true">
+      <path d={MARKS[verdict]} />
+    </svg>
+  );
+}
+
+/** The number of flows of each verdict. */
+export function FlowCounts({ edges }: { edges: Edge[] }) {
+  return (
+    <span class="counts">
+      {(Object.keys(VERDICTS) as Verdict[]).map((verdict) => {
+        const count = edges.reduce((sum, edge) => sum + (edge.verdict === verdict ? edge.port_count : 0), 0);
+        return (
+          count > 0 && (
+            <span key={verdict} class={`flow ${verdict}`}>
+              <Mark verdict={verdict} />
+              {count} {VERDICTS[verdict]}
+            </span>
+          )
+        );
+      })}
+    </span>
+  );
+}
+
+/** The flows of the selected service as text. Without a service, the flows that no rule allowed. */
+export function Flows({ graph, service }: { graph: Graph; service: string }) {
+  const edges = graph.edges.filter(({ source, destination, verdict, egress }) =>
+    service ? source === service || (destination === service && !egress) : verdict !== "allowed",
+  );
+  const title = service ? `Flows of ${service}` : "Flows that no rule allowed";
+  if (!edges.length) return null;
+  return (
+    <section class="flows" aria-label={title}>
+      <h2>{title}</h2>
       <ul>
-        {edges.map((edge) => edge.verdict !== "allowed" && <li key={describe(edge)} class={edge.verdict}>{describe(edge)}</li>)}
-        {warnings.map((warning) => <li key={warning} class="muted">{warning}</li>)}
+        {edges.map((edge) => (
+          <li key={describe(edge)} class={`flow ${edge.verdict}`}>
+            <Mark verdict={edge.verdict} />
+            {describe(edge)}
+          </li>
+        ))}
       </ul>
     </section>
   );

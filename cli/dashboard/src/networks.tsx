@@ -1,4 +1,5 @@
 import { useMemo } from "preact/hooks";
+import { FlowCounts } from "./flows";
 import { step } from "./keys";
 import { has } from "./search";
 import { worst } from "./tunnels";
@@ -31,6 +32,7 @@ export function Networks({ view, query, chosen, choose }: Props) {
       <ul>
         {shown.map(({ id, name, encrypted, subnets, tasks }) => {
           const mesh = meshes.get(id);
+          const edges = view.graphs.find(({ network }) => network === id)?.edges ?? [];
           const state = encrypted ? stateOf(mesh) : "clear";
           return (
             <li key={id}>
@@ -41,9 +43,10 @@ export function Networks({ view, query, chosen, choose }: Props) {
                 onClick={() => choose(id === chosen ? "" : id)}
               >
                 <b>{name}</b>
-                {mesh && mesh.epoch > 0 && <span class="epoch">{mesh.epoch}</span>}
+                {mesh && mesh.epoch > 0 && <span class="epoch">epoch {mesh.epoch}</span>}
                 <small>
                   {tasks} {tasks === 1 ? "task" : "tasks"} · {subnets.join(", ")}
+                  {edges.length > 0 && <FlowCounts edges={edges} />}
                   {STATE_LABELS[state] && <em>{STATE_LABELS[state]}</em>}
                 </small>
               </button>

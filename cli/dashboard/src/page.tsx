@@ -1,11 +1,13 @@
 import { render } from "preact";
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
+import { Centre } from "./centre";
 import { NodeDetails } from "./details";
 import { Flows } from "./flows";
+import { isLarge, ServiceMap } from "./map";
 import { Networks } from "./networks";
 import { Gauges, Gossip, Raft } from "./panels";
 import { Remarks, Verdict } from "./remarks";
-import { Rotations } from "./rotations";
+import { Rotations, Unencrypted } from "./rotations";
 import { type Match, matches } from "./search";
 import { ServiceDetails } from "./service";
 import { Services } from "./services";
@@ -24,6 +26,7 @@ function Page() {
   const [{ view, contact }, show] = useState({ view: EMPTY_VIEW, contact: "connecting" as Contact });
   const [chosen, choose] = useState<Match>();
   const [network, chooseNetwork] = useState("");
+  const [prefersNodes, preferNodes] = useState(false);
   const [query, setQuery] = useState("");
   const search = useRef<HTMLInputElement>(null);
   const found = useMemo(() => matches(view, query), [view.services, view.nodes, view.networks, query]);
@@ -41,12 +44,12 @@ function Page() {
       }
       if (event.key === "Escape") {
         leave();
-        if (!typing) chooseNetwork("");
+        if (!typing && !chosen) chooseNetwork("");
       }
     };
     addEventListener("keydown", press);
     return () => removeEventListener("keydown", press);
-  }, []);
+  }, [chosen]);
   /** Open a search match. A single match opens automatically; Enter opens the first of several. */
   const open = (match: Match | undefined) => {
     if (match?.kind === "network") chooseNetwork(match.id);
@@ -58,6 +61,11 @@ function Page() {
   const chooser = (kind: Match["kind"]) => (id: string) => choose(id ? { kind, id } : undefined);
   const id = (kind: Match["kind"]) => (shown?.kind === kind ? shown.id : "");
   const service = view.services.find((each) => each.id === id("service"));
+  const selected = view.networks.find((each) => each.id === filter);
+  const graph = view.graphs.find((each) => each.network === selected?.id);
+  const mapped = graph?.edges.length && !prefersNodes ? graph : undefined;
+  const unencrypted = selected?.encrypted === false;
+  useEffect(() => preferNodes(false), [filter]);
   return (
     <div class={`page ${["lost", "expired"].includes(contact) ? "stale" : ""}`}>
       <header>
@@ -90,26 +98,43 @@ function Page() {
         </p>
       </header>
       <Remarks remarks={view.remarks} />
-      <main>
+      <main class={mapped && isLarge(mapped) && !shown ? "wide" : ""}>
         <div class="lists">
           <Services view={view} query={query} chosen={id("service")} choose={chooser("service")} />
           <Networks view={view} query={query} chosen={filter} choose={chooseNetwork} />
         </div>
-        <Topology
-          view={view}
-          query={query}
-          network={filter}
-          service={service?.name ?? ""}
-          chosen={id("node")}
-          choose={chooser("node")}
-        />
+        <Centre network={selected} graph={graph} showsNodes={!mapped} showNodes={preferNodes}>
+          {mapped ? (
+            <ServiceMap
+              key={mapped.network}
+              graph={mapped}
+              services={view.services}
+              query={only?.kind === "network" ? "" : query}
+              chosen={id("service")}
+              choose={chooser("service")}
+            />
+          ) : (
+            <Topology
+              view={view}
+              query={query}
+              network={filter}
+              service={service?.name ?? ""}
+              chosen={id("node")}
+              choose={chooser("node")}
+            />
+          )}
+        </Centre>
         <aside>
           <Details match={shown} view={view} close={leave} />
-          {view.graphs.map((graph) => (!filter || filter === graph.network) && <Flows key={graph.network} graph={graph} />)}
-          <Rotations rotations={view.rotations} now={view.now} network={filter} />
+          {graph && <Flows graph={graph} service={service?.name ?? ""} />}
+          {unencrypted ? (
+            <Unencrypted name={selected.name} />
+          ) : (
+            <Rotations rotations={view.rotations} networks={view.networks} now={view.now} network={filter} />
+          )}
           <Raft raft={view.raft} />
           <Gossip gossip={view.gossip} />
-          <Gauges gauges={view.gauges} />
+          {!unencrypted && <Gauges gauges={view.gauges} />}
         </aside>
       </main>
     </div>

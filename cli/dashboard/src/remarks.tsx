@@ -44,6 +44,6 @@ export function Remarks({ remarks }: { remarks: Remark[] }) {
 }
 
 /** Render text between backticks as code. */
-function marked(text: string) {
+export function marked(text: string) {
   return text.split("`").map((part, i) => (i % 2 ? <code key={i}>{part}</code> : part));
 }

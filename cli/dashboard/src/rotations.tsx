@@ -1,5 +1,5 @@
 import { useEffect, useMemo, useState } from "preact/hooks";
-import type { Rotation } from "./view";
+import type { Network, Rotation } from "./view";
 
 const STEPS = ["prepare", "switch", "retire"] as const;
 const MEANING = {
@@ -7,24 +7,31 @@ const MEANING = {
   switch: "Every node sends with the new key.",
   retire: "The old key is still accepted, then deleted.",
 };
+const EPOCH_COLOURS = { ok: "in use", changing: "rotating", broken: "broken", unknown: "unknown" };
 const MAX_SHOWN = 6;
 
 interface Props {
   rotations: Rotation[];
+  networks: Network[];
   /** The Unix time that the server last reported. */
   now: number;
   network: string;
 }
 
-export function Rotations({ rotations, now, network }: Props) {
+export function Rotations({ rotations, networks, now, network }: Props) {
   const clock = useClock(now);
   const rotating = rotations.filter(({ phase }) => phase !== "stable");
   const stable = rotations.filter(({ phase }) => phase === "stable");
   stable.sort((a, b) => Number(b.id === network) - Number(a.id === network));
-  const next = stable.find(({ id }) => id === network) ?? stable[0];
+  // The gossip key protects no traffic of tasks, so it never gets the large countdown.
+  const encrypted = new Set(networks.filter((each) => each.encrypted).map(({ id }) => id));
+  const next = stable.find(({ id }) => encrypted.has(id));
   return (
     <section aria-label="Keys">
       <h2>Keys</h2>
+      {!encrypted.size && rotations.length > 0 && (
+        <p class="countdown">No network is encrypted. The gossip key protects only messages between nodes.</p>
+      )}
       {rotating.slice(0, MAX_SHOWN).map((each) => (
         <ActiveRotation key={each.id} rotation={each} clock={clock} />
       ))}
@@ -51,6 +58,30 @@ export function Rotations({ rotations, now, network }: Props) {
         </tbody>
       </table>
       {stable.length > MAX_SHOWN && <p class="none">and {stable.length - MAX_SHOWN} more, later</p>}
+      {rotations.length > 0 && <EpochLegend />}
+    </section>
+  );
+}
+
+function EpochLegend() {
+  return (
+    <p class="legend epochs">
+      <span>A key's number, its epoch, rises at each rotation.</span>
+      {Object.entries(EPOCH_COLOURS).map(([state, meaning]) => (
+        <span key={state}>
+          <i class={`epoch ${state}`} /> {meaning}
+        </span>
+      ))}
+    </p>
+  );
+}
+
+/** The panel that replaces the keys while an unencrypted network is selected. */
+export function Unencrypted({ name }: { name: string }) {
+  return (
+    <section class="unencrypted" aria-label="Not encrypted">
+      <h2>Not encrypted</h2>
+      <p>Anyone on the path between the nodes can read and forge the traffic of {name}.</p>
     </section>
   );
 }

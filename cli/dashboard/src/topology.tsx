@@ -1,6 +1,7 @@
-import { useEffect, useMemo, useRef, useState } from "preact/hooks";
+import { useMemo } from "preact/hooks";
 import { type Layout, layout, neighbour, type Place, RING, shortened } from "./layout";
 import { has, nameOf } from "./search";
+import { useSize } from "./size";
 import { count, type Tunnel, brokenTunnels, tunnels, worst } from "./tunnels";
 import type { Mesh, Network, Node, TunnelState, View } from "./view";
 
@@ -76,7 +77,11 @@ export function Topology({ view, query, network, service, chosen, choose }: Prop
       {!workers.length && view.nodes.length > 0 && (
         <p class="none">{network ? "No tasks on this network" : "No workers yet"}</p>
       )}
-      <Legend states={new Set(lines.map(({ state }) => state))} hint={!all && !chosen && workers.length > 0} />
+      <Legend
+        states={new Set(lines.map(({ state }) => state))}
+        epoch={peers || (plan.ring && lines.length <= ALL_EPOCHS) ? lines.find(({ epoch }) => epoch > 0)?.epoch : undefined}
+        hint={!all && !chosen && workers.length > 0}
+      />
     </section>
   );
 }
@@ -225,8 +230,8 @@ const MEANING: Record<TunnelState, string> = {
   clear: "not encrypted",
 };
 
-/** The legend for the tunnel states that are visible. */
-function Legend({ states, hint }: { states: ReadonlySet<TunnelState>; hint: boolean }) {
+/** The legend for the tunnel states that are visible. `epoch` is one of the visible epoch numbers. */
+function Legend({ states, epoch, hint }: { states: ReadonlySet<TunnelState>; epoch: number | undefined; hint: boolean }) {
   return (
     <p class="legend">
       {Object.entries(MEANING).map(
@@ -239,6 +244,11 @@ function Legend({ states, hint }: { states: ReadonlySet<TunnelState>; hint: bool
               {meaning}
             </span>
           ),
+      )}
+      {epoch && (
+        <span>
+          <span class="epoch">{epoch}</span> key epoch
+        </span>
       )}
       {hint && <span>Select a node to see its tunnels.</span>}
       <span class="keys">
@@ -254,17 +264,4 @@ function step(event: KeyboardEvent & { currentTarget: HTMLElement }, plan: Layou
   if (!event.key.startsWith("Arrow") || at < 0) return;
   event.preventDefault();
   buttons[neighbour(plan.places, at, event.key)]?.focus();
-}
-
-function useSize() {
-  const area = useRef<HTMLDivElement>(null);
-  const [size, set] = useState({ width: 800, height: 560 });
-  useEffect(() => {
-    const observer = new ResizeObserver(([entry]) => {
-      if (entry) set({ width: entry.contentRect.width, height: entry.contentRect.height });
-    });
-    if (area.current) observer.observe(area.current);
-    return () => observer.disconnect();
-  }, []);
-  return [area, size] as const;
 }

@@ -77,11 +77,16 @@ export interface Mesh {
   others: [number, number, number, TunnelState][];
 }
 
+export type Verdict = "allowed" | "denied" | "would-deny" | "unknown";
+
 export interface Edge {
   source: string;
   destination: string;
-  verdict: "allowed" | "denied" | "would-deny";
+  verdict: Verdict;
   ports: string;
+  first_ports: string[];
+  port_count: number;
+  egress: boolean;
 }
 
 export interface Graph {

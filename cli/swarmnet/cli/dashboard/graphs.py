@@ -1,4 +1,4 @@
-"""The dashboard's service graphs: one for each network with a policy."""
+"""The dashboard's service graphs: one for each network that records flows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from swarmnet.cli.dashboard.snapshot import memoized
 from swarmnet.core.network.policy import mode_of
 from swarmnet.core.text.lists import first_few
 
-MAX_EDGES: Final = 60
+MAX_EDGES: Final = 150
+_MAX_PORTS: Final = 3
 
 
 class Edge(TypedDict):
@@ -23,6 +24,11 @@ class Edge(TypedDict):
     destination: str
     verdict: str
     ports: str
+    """The ports as a phrase, such as `80/tcp, 443/tcp, 53/udp and 2 more`."""
+    first_ports: list[str]
+    port_count: int
+    egress: bool
+    """The destination is an address or a DNS name outside the overlay networks."""
 
 
 class Graph(TypedDict):
@@ -42,13 +48,22 @@ def graphs(networks: Sequence[types.Network], flows: Mapping[str, control.ListFl
 
 def _graph(network: types.Network, recorded: control.ListFlowsResponse) -> Graph:
     ports = defaultdict(list)
-    for row in map(flow_row, recorded.flows):
-        ports[row["Source"], row["Destination"], row["Verdict"]].append(row["Port"])
+    for flow in sorted(recorded.flows, key=lambda each: (each.source, each.destination, each.port)):
+        row = flow_row(flow)
+        ports[flow.source, flow.destination, row["Verdict"], flow.egress].append(row["Port"])
     edges = [
-        Edge(source=source, destination=destination, verdict=verdict, ports=first_few(listed, 3))
-        for (source, destination, verdict), listed in ports.items()
+        Edge(
+            source=source,
+            destination=destination,
+            verdict=verdict,
+            ports=first_few(listed, _MAX_PORTS),
+            first_ports=listed[:_MAX_PORTS],
+            port_count=len(listed),
+            egress=egress,
+        )
+        for (source, destination, verdict, egress), listed in ports.items()
     ]
-    edges.sort(key=lambda edge: edge["verdict"] == "allowed")
+    edges.sort(key=lambda edge: (edge["verdict"] == "allowed", edge["egress"]))
     warnings = list(recorded.warnings)
     if len(edges) > MAX_EDGES:
         warnings.append(f"Not all flows are drawn. Run `swarmnet network flows {network.name}`.")

@@ -25,6 +25,7 @@ from swarmnet.client.client import Client
 from swarmnet.client.read_only import ReadOnlyClient
 from swarmnet.core.errors import MissedChanges, SwarmnetError
 from swarmnet.core.network.policy import Mode, mode_of
+from swarmnet.core.orchestrator import service_egress
 
 _RAFT_S: Final = 2.0
 _TUNNELS_S: Final = 4.0
@@ -196,10 +197,16 @@ class Reader:
             await self._poll_once("flows", self._fetch_flows, max(_FLOWS_S, queries / _FLOW_QUERIES_PER_S))
 
     async def _fetch_flows(self) -> None:
+        with_egress = {
+            id_
+            for each in self._snapshot.swarm.services
+            if service_egress.mode_of(each.service.spec) is not Mode.OFF
+            for id_ in each.service.spec.networks
+        }
         flows = {
             network.meta.id: await self._client.ListFlows(control.GetRequest(ref=network.meta.id))
             for network in self._snapshot.swarm.networks
-            if mode_of(network.options) is not Mode.OFF
+            if mode_of(network.options) is not Mode.OFF or network.meta.id in with_egress
         }
         self._snapshot = replace(self._snapshot, flows=flows)
 

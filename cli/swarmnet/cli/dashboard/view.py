@@ -281,10 +281,15 @@ _PHASES: Mapping[int, Literal["stable", "prepare", "switch", "retire"]] = {
 
 
 def _rotations(snapshot: Snapshot) -> list[Rotation]:
-    """Return the rotations in progress first, then the others by due time."""
+    """Return the rotations in progress first, then the others by due time.
+
+    An unencrypted network has keys too. They protect nothing, so they are left out.
+    """
+    unencrypted = {each.meta.id for each in snapshot.swarm.networks if not each.encrypted}
     deadline_s = seconds(snapshot.swarm.cluster.rotation_deadline) or ROTATION_DEADLINE_S
     names = {each.node.meta.id: each.node.hostname for each in snapshot.swarm.nodes}
-    found = [_rotation(each, names, deadline_s) for each in snapshot.swarm.keys]
+    keys = (each for each in snapshot.swarm.keys if each.scope.meta.id not in unencrypted)
+    found = [_rotation(each, names, deadline_s) for each in keys]
     return sorted(found, key=lambda each: (each["phase"] == "stable", each["due_at"], each["name"]))
 
 

@@ -14,7 +14,7 @@ from typing import Any, cast
 import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit import sample_swarm
-from tests.unit.dashboard_swarm import EPOCH, crash, snapshot
+from tests.unit.dashboard_swarm import EPOCH, crash, snapshot, with_flows
 from tests.unit.sample_swarm import NOW_S
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -155,6 +155,21 @@ def test_rotation_shows_its_phase_pending_nodes_and_deadline() -> None:
     assert any("waiting for w2, w3" in each["message"] for each in dashboard["remarks"])
     key.scope.phase_started_at.CopyFrom(stamp(NOW_S - 1))
     assert {each["state"] for each in shown(swarm)["remarks"]} == {"ok"}
+
+
+def test_unencrypted_network_has_no_rotation() -> None:
+    swarm = snapshot(3)
+    assert "metrics" in [each.name for each in swarm.swarm.keys]
+    assert [each["name"] for each in shown(swarm)["rotations"]] == ["gossip", "backend", "payments"]
+
+
+def test_graph_at_its_limit_keeps_denied_flows_and_warns() -> None:
+    outside = " ".join(f"api>host{i}.example:443" for i in range(200))
+    (graph,) = shown(with_flows(snapshot(3), f"{outside} web>api:443,80,81,82 web!db:5432"))["graphs"]
+    denied, allowed, egress, *_ = graph["edges"]
+    assert (denied["verdict"], denied["egress"], egress["egress"]) == ("denied", False, True)
+    assert (allowed["first_ports"], allowed["port_count"]) == (["80/tcp", "81/tcp", "82/tcp"], 4)
+    assert len(graph["warnings"]) == 1
 
 
 def test_lost_worker_and_unreachable_manager_are_down_with_a_reason() -> None:
@@ -404,6 +419,25 @@ async def test_reader_follows_changes_and_reports_connection_loss() -> None:
     await asyncio.wait([running])
     assert client.called >= {"ListServices", "GetHealth", "GetEncryption"}
     assert [name for name in client.called | {"Watch", "ServiceLogs"} if not may_read(name)] == []
+
+
+@pytest.mark.slow
+async def test_reader_fetches_egress_flows_of_a_network_without_a_policy() -> None:
+    client, swarm = FakeClient(), snapshot(1).swarm
+    swarm.services[0].service.spec.egress_policy = "learn"
+    client.answers["ListNetworks"] = control.ListNetworksResponse(networks=swarm.networks)
+    client.answers["ListServices"] = control.ListServicesResponse(services=swarm.services)
+    client.answers["ListFlows"] = control.ListFlowsResponse()
+    views: asyncio.Queue[View] = asyncio.Queue()
+    reader = Reader(client, views.put_nowait, lambda: NOW_S)
+    running = asyncio.create_task(reader.run())
+    reader.watched(True)
+    async with asyncio.timeout(TIMEOUT_S):
+        while not (graphs := (await views.get())["graphs"]):
+            pass
+    running.cancel()
+    await asyncio.wait([running])
+    assert [(each["name"], each["mode"]) for each in graphs] == [("backend", "off")]
 
 
 def may_read(rpc: str) -> bool:
