@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
 from typing import Any, Final, TypeAlias
+from urllib.parse import quote
 
 Component: TypeAlias = dict[str, Any]
 
@@ -42,7 +43,7 @@ SPDX_NAMES: Final = {
 
 
 def describe(kind: str, name: str, version: str, licence: str) -> Component:
-    purl = f"pkg:{kind}/{name}@{version}"
+    purl = f"pkg:{kind}/{quote(name)}@{version}"
     component: Component = {
         "type": "library",
         "bom-ref": purl,
@@ -99,6 +100,14 @@ def list_libraries(prefix: Path) -> Iterator[Component]:
         yield component | ({"components": linked} if (linked := list(list_linked(library))) else {})
 
 
+def list_dashboard() -> Iterator[Component]:
+    """Yield the npm packages that are bundled into the dashboard's page."""
+    lock = json.loads((Path(__file__).parents[1] / "cli/dashboard/package-lock.json").read_text())
+    for path, each in lock["packages"].items():
+        if path and not each.get("dev"):
+            yield describe("npm", path.rpartition("node_modules/")[2], each["version"], each["license"])
+
+
 def join_licences(components: list[Component]) -> str:
     terms: set[str] = set()
     for expression in (each["licenses"][0]["expression"] for each in components):
@@ -109,7 +118,8 @@ def join_licences(components: list[Component]) -> str:
 def main(prefix: str, runtime: str, version: str) -> None:
     product = describe("generic", "swarmnet", version, "Apache-2.0") | {"type": "application"}
     components = sorted(
-        [*list_runtime(Path(runtime)), *list_libraries(Path(prefix))], key=lambda e: e["purl"]
+        [*list_runtime(Path(runtime)), *list_libraries(Path(prefix)), *list_dashboard()],
+        key=lambda e: e["purl"],
     )
     document = {
         "bomFormat": "CycloneDX",

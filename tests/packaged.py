@@ -29,6 +29,7 @@ def check_component_list():
     code = "import grpc, ssl, sys; print(grpc.__version__, ssl.OPENSSL_VERSION, sys.version)"
     reported = run("python", "-E", "-c", code) + run("tini-static", "--version")
     assert {listed[each] for each in ("grpcio", "openssl", "python", "tini")} <= set(reported.split())
+    assert {"preact", "@dagrejs/dagre"} <= listed.keys()
 
 
 def check_encrypted_service():
