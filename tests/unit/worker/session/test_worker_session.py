@@ -577,6 +577,7 @@ async def test_worker_reconnects_at_an_address_from_the_operator(manager: StandI
     async with worker.running():
         await until(lambda: worker.session.last_error)
         assert "swarmnet swarm reconnect ADDRESS" in worker.session.last_error
+        assert "no firewall blocks its port" in worker.session.last_error
         worker.managers.remember([manager.address])
         worker.session.renew()
         stream = await manager.stream()

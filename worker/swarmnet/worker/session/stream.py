@@ -53,7 +53,10 @@ _PING: Final = "/swarmnet.Unimplemented/Ping"
 """A method that managers answer without authorizing it. A session outlives the certificate with which it
 connected, so a real method could be delayed, refused and recorded as a security event."""
 _LEAVE_TIMEOUT_S: Final = 3.0
-_MOVED_HINT: Final = "If all managers have moved, run `swarmnet swarm reconnect ADDRESS` on this host"
+_PATH_HINT: Final = (
+    "Check that no firewall blocks its port. "
+    "If all managers have moved, run `swarmnet swarm reconnect ADDRESS` on this host"
+)
 _CLOSED_HINT: Final = "The manager may be stopped or locked: run `swarmnet info` on its host"
 
 Answering: TypeAlias = Callable[[dispatcher.Question], Coroutine[Any, Any, dispatcher.Answer]]
@@ -134,8 +137,8 @@ class Session:
         if replied is not None:
             return replied.message
         if closed := next((each for each in all_ if each.details.get("port") == Port.CLOSED.name), None):
-            return f"{closed.message}. {_CLOSED_HINT}. {_MOVED_HINT}"
-        return next((f"{each.message}. {_MOVED_HINT}" for each in all_), "")
+            return f"{closed.message}. {_CLOSED_HINT}. {_PATH_HINT}"
+        return next((f"{each.message}. {_PATH_HINT}" for each in all_), "")
 
     @property
     def address(self) -> str:
