@@ -172,6 +172,9 @@ def failures_count_above_the_ratio(trial: Trial) -> Waits:
     trial.update(name, "--env-add=BAD=2")
     yield from trial.reaches(name, outcomes[action])
     if action == "pause":
+        status, tasks = trial.swarm.attempt("status"), trial.swarm.attempt("service", "ps", name)
+        trial.check("`status` to name the pause", f"the update of {name} is paused" in status.out)
+        trial.check("`service ps` to name the logs", f"swarmnet service logs {name}" in tasks.err)
         trial.command("service", "rollback", "-d", name)
     yield from trial.runs(name, 2)
     running = (each for each in trial.tasks(name) if each.meta.id in trial.running(name))
