@@ -110,7 +110,8 @@ def _leave(source: End, destinations: Iterable[str], wanted: types.EgressRule, v
         case Reason.CLOSED:
             return VERDICT_DENIED, "link-local and metadata addresses and the swarm's ports are blocked"
         case Reason.INTERNAL:
-            return VERDICT_DENIED, f"all networks of {name} are internal"
+            fix = "To allow it, add one that is not, with --network-add"
+            return VERDICT_DENIED, f"all networks of {name} are internal. {fix}"
         case Reason.POLICY_OFF:
             return VERDICT_ALLOWED, f"the egress policy of {name} is off"
     return VERDICT_WOULD_DENY if decision.passes else VERDICT_DENIED, _missing_rule(source.spec, wanted)

@@ -52,7 +52,9 @@ def test_egress_mode_is_the_services_own_and_outlasts_its_last_rule(run, swarm):
     assert run("policy check db example.com:443").out.startswith("would-deny")
     assert swarm.state.get(types.Service, "svc-db").spec_version == version
     local.edit(swarm.state, types.Network, "net-front", lambda n: setattr(n, "internal", True))
-    assert "are internal" in run("policy check db example.com:443", 2).out
+    refusal = run("policy check db example.com:443", 2).out
+    assert "are internal" in refusal
+    assert "--network-add" in refusal
 
 
 def test_new_rules_are_refused_where_they_would_be_ignored(run, swarm):
