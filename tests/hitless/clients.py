@@ -75,10 +75,12 @@ class Clients:
     def _is_supported(self, route: Route) -> bool:
         """Report whether the old release handles the route as the model says. The new one must handle all.
 
-        0.1.0 lets tasks reach the swarm's ports, and with IPVS, TCP to their own virtual IP can fail.
+        0.1.0 lets tasks reach the swarm's ports, and with IPVS, TCP to their own virtual IP can fail. Every
+        30 s, it also deletes and restores the iptables rule by which tasks reach their own host's ports.
         """
         is_own = route.network and route.service == route.source.owner and route.protocol == "tcp"
-        return self._version >= V0_2 or not (is_own or route.port == SWARM_PORT)
+        is_hairpin = route.via == route.source.host
+        return self._version >= V0_2 or not (is_own or is_hairpin or route.port == SWARM_PORT)
 
     def _await_routes(self) -> None:
         routes = list(filter(self._is_supported, self._routes))
