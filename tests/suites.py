@@ -41,6 +41,17 @@ _WITHOUT_TRAEFIK: Final = "-tools/test_traefik.py -tools/test_with_tasks.py"
 _COMPILED_NETWORK: Final = """
     unit/core/network unit/worker/network/dns unit/worker/network/gossip scenarios sim/test_gossip_sim.py
 """
+# These replace constants or functions, which compiled modules have inlined.
+_SOURCES_ONLY: Final = " ".join(
+    f"unit/core/network/gossip/test_gossip_{each}"
+    for each in (
+        "seal_limits.py::test_ciphers_are_derived_once_until_their_cache_is_full",
+        "seal_limits.py::test_oldest_pair_key_is_dropped_only_for_a_new_peer",
+        "seal_limits.py::test_shared_secrets_are_precomputed_for_a_limited_number_of_peers",
+        "signature_checks.py::test_cache_drops_the_least_recently_used_signature",
+        "signature_checks.py::test_sender_of_invalid_signatures_is_refused_until_the_penalties_are_reset",
+    )
+)
 _COMPILED_RAFT: Final = """
     unit/core/store unit/core/test_audit.py unit/manager/test_store.py
     unit/manager/raft -unit/manager/raft/test_raft_rollback_detection.py
@@ -197,7 +208,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
     "test-wheel": [
         [
             Part("wheel-e2e", "e2e/test_cluster.py unit/cli/commands/test_stack.py"),
-            Part("wheel-network", _COMPILED_NETWORK, "-extended", labs=0),
+            Part("wheel-network", f"{_COMPILED_NETWORK} {without(_SOURCES_ONLY)}", "-extended", labs=0),
             Part("wheel-raft", _COMPILED_RAFT, labs=0),
         ]
     ],
