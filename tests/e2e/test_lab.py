@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.labs import SWARMNET
+from tests.e2e.terminal import Terminal
 from tests.waiting import eventually
 
 from swarmnet.lab import running
 
+IN_UML = ("lab", "kernel", "--kernel=uml", "--", "sh", "-c")
 BARE = ("--managers", "0", "--workers", "0", "--host", "alice", "--host", "bob")
 _ALICE = """
 ping() { ip netns exec alice ping -c 1 -w $wait "$@"; }
@@ -170,6 +172,27 @@ def test_user_mode_linux_runs_a_command_on_the_same_files(tmp_path: Path) -> Non
     assert ran.stdout.strip() != os.uname().release
     assert ran.stderr == "err\n"
     assert (tmp_path / "file").read_text() == "seen\n"
+
+
+def test_user_mode_linux_passes_all_output_and_leaves_its_streams_blocking(tmp_path: Path) -> None:
+    """The caller's next commands share these streams, and would fail with EAGAIN."""
+    script = "head -c 300000 /dev/zero; echo err >&2"
+    with open(os.devnull) as source, (tmp_path / "out").open("w") as out, (tmp_path / "err").open("w") as err:
+        subprocess.run([SWARMNET, *IN_UML, script], stdin=source, stdout=out, stderr=err, check=True)
+        assert [os.get_blocking(each.fileno()) for each in (source, out, err)] == [True] * 3
+    assert (tmp_path / "out").read_bytes() == bytes(300000)
+    assert (tmp_path / "err").read_text() == "err\n"
+
+
+def test_user_mode_linux_gets_the_keys_of_the_terminal() -> None:
+    script = "trap 'echo interrupted; exit 4' INT; echo up; read a; echo got $a; while :; do sleep 1; done"
+    with Terminal("", *IN_UML, script, rows=31, columns=97) as terminal:
+        terminal.expect("up")
+        terminal.type("this\r")
+        terminal.expect("got this")
+        terminal.type("\x03")
+        terminal.expect("interrupted")
+        assert terminal.status() == 4
 
 
 @pytest.mark.parametrize("capability", ["sys_admin", "net_admin"])

@@ -10,12 +10,16 @@ import json
 import os
 import shlex
 import shutil
+import socket
 import subprocess
+import termios
+import tty
 from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
+from threading import Thread
 from typing import Final, Literal
 
-from swarmnet.cli.lab.guest_init import Job
+from swarmnet.cli.lab.guest_init import Job, copy_input
 from swarmnet.host.runtime.interpreter import PYTHON
 
 KERNEL_VARIABLE: Final = "SWARMNET_LAB_KERNEL"
@@ -40,6 +44,21 @@ def watchdog() -> Generator[Callable[[], object]]:
 
 def is_interactive() -> bool:
     return os.isatty(0) and os.isatty(1)
+
+
+@contextlib.contextmanager
+def keyboard(channel: socket.socket) -> Generator[None]:
+    """Pass every key to the guest's terminal, if the run is interactive."""
+    if not is_interactive():
+        yield
+        return
+    before = termios.tcgetattr(0)
+    tty.setraw(0, termios.TCSANOW)
+    Thread(target=copy_input, args=(0, channel.fileno()), daemon=True).start()
+    try:
+        yield
+    finally:
+        termios.tcsetattr(0, termios.TCSADRAIN, before)
 
 
 def write_job(

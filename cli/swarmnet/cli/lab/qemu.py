@@ -14,8 +14,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import termios
-import tty
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -154,7 +152,7 @@ def run(argv: Sequence[str], memory_bytes: int = guest.MEMORY_BYTES) -> int:
             for end in theirs.values():
                 end.close()
             Thread(target=port_forwarding.Machine(ours["ports"]).run, daemon=True).start()
-            with _keyboard(ours["stdout"]):
+            with guest.keyboard(ours["stdout"]):
                 _relay(ours["stdout"], ours["stderr"], folder, process)
         if (status := guest.status(folder)) is None:
             raise Internal(
@@ -220,21 +218,6 @@ def _boot_script(folder: Path) -> str:
             lines.append(shlex.join(["busybox", "mount", "-o", "bind", f"/code{path}", f"/root{path}"]))
     lines.append("busybox mount -t devtmpfs dev /root/dev")
     return "\n".join([*lines, f"exec busybox switch_root /root /bin/sh {shlex.quote(str(folder))}/init"])
-
-
-@contextlib.contextmanager
-def _keyboard(channel: socket.socket) -> Generator[None]:
-    """Pass every key to the guest's terminal, if the run is interactive."""
-    if not guest.is_interactive():
-        yield
-        return
-    before = termios.tcgetattr(0)
-    tty.setraw(0, termios.TCSANOW)
-    Thread(target=guest_init.copy_input, args=(0, channel.fileno()), daemon=True).start()
-    try:
-        yield
-    finally:
-        termios.tcsetattr(0, termios.TCSADRAIN, before)
 
 
 def _relay(out: socket.socket, err: socket.socket, folder: Path, qemu: subprocess.Popen[bytes]) -> None:

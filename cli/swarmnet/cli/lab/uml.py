@@ -21,7 +21,7 @@ from threading import Thread
 from typing import Final
 
 from swarmnet.cli.doctor import programs
-from swarmnet.cli.lab import guest, port_forwarding, scratch, stock_kernel, uml_registers
+from swarmnet.cli.lab import guest, guest_init, port_forwarding, scratch, stock_kernel, uml_registers
 from swarmnet.core.errors import Internal, NotSupportedHere
 
 UML: Final = "linux.uml"
@@ -70,13 +70,37 @@ def run(argv: Sequence[str], memory_bytes: int = guest.MEMORY_BYTES) -> int:
         Thread(target=port_forwarding.Machine(ours).run, daemon=True).start()
         place = memory_directory([Path("/dev/shm"), folder, Path.cwd()], memory_bytes)  # noqa: S108
         memory = held(os.open(place, os.O_RDONLY))
-        files, stderr = held(os.open(folder, os.O_RDONLY)), held(os.dup(2))
+        files = held(os.open(folder, os.O_RDONLY))
         env = os.environ | {"TMPDIR": _path(memory), "LD_PRELOAD": " ".join(map(_path, libraries))}
-        passed = (files, stderr, theirs.fileno())
-        ended = _boot(_command(folder, memory_bytes, *passed), env, (*passed, memory, *libraries), folder)
+        with _consoles() as consoles:
+            passed = (files, *consoles, theirs.fileno())
+            ended = _boot(_command(folder, memory_bytes, passed), env, (*passed, memory, *libraries), folder)
         if (status := guest.status(folder)) is None:
             raise _failure(ended, guest.console(folder))
         return status
+
+
+@contextlib.contextmanager
+def _consoles() -> Generator[tuple[int, int]]:
+    """Yield the descriptors of two consoles that lead to stdout and stderr, and copy all their output.
+
+    The kernel makes its consoles non-blocking. With our own streams, that would affect the caller too.
+    """
+    (out, their_out), (err, their_err) = socket.socketpair(), socket.socketpair()
+    with out, their_out, err, their_err, guest.keyboard(out):
+        copies = [
+            Thread(target=guest_init.copy_input, args=(source.fileno(), target), daemon=True)
+            for source, target in ((out, 1), (err, 2))
+        ]
+        for each in copies:
+            each.start()
+        try:
+            yield their_out.fileno(), their_err.fileno()
+        finally:
+            their_out.shutdown(socket.SHUT_WR)
+            their_err.shutdown(socket.SHUT_WR)
+        for each in copies:
+            each.join()
 
 
 def _path(descriptor: int) -> str:
@@ -182,10 +206,11 @@ def _boost_autogroup(pid: int) -> None:
         Path(f"/proc/{pid}/autogroup").write_text(str(_NICENESS))
 
 
-def _command(folder: Path, memory_bytes: int, files: int, stderr: int, browsers: int) -> list[str]:
+def _command(folder: Path, memory_bytes: int, descriptors: Sequence[int]) -> list[str]:
+    files, out, err, browsers = descriptors
     return [
         UML, f"mem={memory_bytes >> 20}M", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "rw",
-        f"uml_dir={_path(files)}", "con=null", "con0=fd:0,fd:1", f"con1=null,fd:{stderr}", "con2=null,fd:2",
+        f"uml_dir={_path(files)}", "con=null", f"con0=fd:{out}", f"con1=null,fd:{err}", "con2=null,fd:2",
         f"con3=fd:{browsers}", "console=tty2", "quiet", "loglevel=1",
         "init=/bin/sh", "--", f'"{folder}/init"',
     ]  # fmt: skip
