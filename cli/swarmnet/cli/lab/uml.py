@@ -128,9 +128,11 @@ def memory_directory(candidates: Sequence[Path], memory_bytes: int) -> Path:
 
 
 def _failure(status: int, console: str) -> Exception:
+    hint = "Check that the machine has free memory, and that linux.uml is from Debian 12 or 13."
+    if "Kernel mode fault" in console:
+        hint = "The kernel itself crashed. Start the lab again, or use --kernel qemu."
     return Internal(
-        f"user-mode-linux exited with status {status} before the command finished: {console}",
-        hint="Check that the machine has free memory, and that linux.uml is from Debian 12 or 13.",
+        f"user-mode-linux exited with status {status} before the command finished: {console}", hint=hint
     )
 
 

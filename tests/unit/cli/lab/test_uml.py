@@ -41,6 +41,13 @@ def test_panicked_kernel_is_killed_and_its_message_reported(kernel):
         uml.run(["true"], 1)
 
 
+def test_crash_of_the_kernel_leads_to_qemu(kernel):
+    kernel("echo 'Kernel panic - not syncing: Kernel mode fault at addr 0x40e' >&2; exit 1")
+    with pytest.raises(Internal) as raised:
+        uml.run(["true"], 1)
+    assert "--kernel qemu" in raised.value.hint
+
+
 def test_kernel_exit_status_is_reported(kernel):
     kernel("exit 5")
     with pytest.raises(Internal, match="status 5"):
