@@ -31,15 +31,16 @@ from tests.explore.model.volumes import unused
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
 
+# Without `exec`, bash forks, and Debian 13's user-mode-linux can panic if a check is killed just then.
 PORT_CHECK: Final = (
-    "--health-cmd=bash -c '</dev/tcp/127.0.0.1/81'",
+    "--health-cmd=bash -c 'exec 3</dev/tcp/127.0.0.1/81'",
     "--health-interval=30s",
     "--health-start-period=1m",
     "--health-start-interval=1s",
 )
 """The options for which `--check-port` stands in a plan."""
 _FREQUENT_CHECK: Final = (
-    "--health-cmd=! ls /mnt/sick-$SWARMNET_TASK_ID 2>&- && bash -c '</dev/tcp/127.0.0.1/81'",
+    "--health-cmd=! ls /mnt/sick-$SWARMNET_TASK_ID 2>&- && bash -c 'exec 3</dev/tcp/127.0.0.1/81'",
     "--health-interval=1s",
     "--health-retries=3",
     *PORT_CHECK[2:],

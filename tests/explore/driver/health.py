@@ -15,7 +15,7 @@ from tests.explore.model.state import Placement
 
 _REPLACED_S: Final = 15.0
 _NEVER: Final = (
-    "--health-cmd=bash -c '</dev/tcp/127.0.0.1/81' && echo not-$((1+1))-ready; false",
+    "--health-cmd=bash -c 'exec 3</dev/tcp/127.0.0.1/81' && echo not-$((1+1))-ready; false",
     "--health-start-period=1h",
     "--health-start-interval=1s",
 )
