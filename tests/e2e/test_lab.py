@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from tests.e2e.labs import SWARMNET
 from tests.e2e.terminal import Terminal
+from tests.timeouts import TIMEOUT_S
 from tests.waiting import eventually
 
 from swarmnet.lab import running
@@ -193,6 +194,15 @@ def test_user_mode_linux_gets_the_keys_of_the_terminal() -> None:
         terminal.type("\x03")
         terminal.expect("interrupted")
         assert terminal.status() == 4
+
+
+def test_user_mode_linux_runs_in_the_background_of_a_terminal() -> None:
+    """`timeout` runs its command in a background process group, which may not take the terminal."""
+    argv = ["setsid", "--ctty", "sh", "-c", '"$@"; exit $?', "sh", "timeout", "-k1", str(TIMEOUT_S)]
+    ours, theirs = os.openpty()
+    with open(ours, "rb", 0) as screen, open(theirs, "wb", 0) as terminal:
+        subprocess.run([*argv, SWARMNET, *IN_UML, "echo up"], stdin=terminal, stdout=terminal, check=True)
+        assert screen.readline() == b"up\r\n"
 
 
 @pytest.mark.parametrize("capability", ["sys_admin", "net_admin"])

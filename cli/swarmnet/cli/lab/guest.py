@@ -43,6 +43,10 @@ def watchdog() -> Generator[Callable[[], object]]:
 
 
 def is_interactive() -> bool:
+    """Report whether the job gets the terminal. A background process that took it would be stopped."""
+    with contextlib.suppress(OSError):  # not a controlling terminal
+        if os.tcgetpgrp(0) != os.getpgrp():
+            return False
     return os.isatty(0) and os.isatty(1)
 
 
