@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from ipaddress import ip_address
 from itertools import permutations
 from typing import Final, NamedTuple
 
@@ -158,20 +159,22 @@ def pings_follow_rules(evidence: Evidence) -> Iterator[str]:
             sock.connect((address, 0))
             sock.send(request)
             is_allowed = admits(model, source.owner, owner, network, 0, "icmp")
-            pings[sock.fileno()] = sock, f"{source} > {owner} {address}", is_allowed
+            pings[sock.fileno()] = sock, f"{source} > {owner} {address}", is_allowed, address
         poller, began = select.poll(), time.monotonic()
         for each in pings:
             poller.register(each, select.POLLIN)
         allowed, limit_s = {e for e in pings if pings[e][2]}, evidence.round.pace.limit_s(5)
         while (ready := poller.poll(100)) or (allowed - answered and time.monotonic() < began + limit_s):
-            answered.update(each for each, _ in ready if _reads_reply(pings[each][0]))
+            answered.update(each for each, _ in ready if _reads_reply(pings[each][0], pings[each][3]))
     evidence.counts["pings judged"] += len(pings)
     for each in allowed ^ answered:
         yield f"{pings[each][1]}: a ping is {'not answered' if each in allowed else 'denied, but answered'}"
 
 
-def _reads_reply(sock: socket.socket) -> bool:
+def _reads_reply(sock: socket.socket, address: str) -> bool:
     with suppress(OSError):
-        packet = sock.recv(100, socket.MSG_DONTWAIT)
-        return packet[0] == 129 if sock.family == socket.AF_INET6 else packet[20] == 0
+        packet, sender = sock.recvfrom(100, socket.MSG_DONTWAIT)
+        # Until it is connected, a raw socket also receives the replies to its task's other pings.
+        if ip_address(sender[0]) == ip_address(address):
+            return packet[0] == 129 if sock.family == socket.AF_INET6 else packet[20] == 0
     return False
