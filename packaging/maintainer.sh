@@ -12,19 +12,44 @@ reload_units() {
 # A failure only warns: dpkg would repeat a failed script in each later apt run, and restart the manager each time.
 restart_daemons() {
 	has_systemd || return 0
-	# The worker comes second, because it announces its restart to a manager, which may be this host's.
-	for unit in swarmnet-manager swarmnet-worker swarmnet-docker-api swarmnet-docker-read-only; do
-		systemctl try-restart $unit.service ||
-			echo "swarmnet: $unit did not start, and systemd keeps trying. Run: journalctl -u $unit" >&2
-	done
-	if systemctl is-active --quiet swarmnet-manager.service && [ "$(manager_state)" = locked ]; then
+	restart_daemon swarmnet-manager
+	state=
+	if is_running swarmnet-manager; then
+		state=$(daemon_info manager '{{.Swarm.LocalNodeState}}')
+		[ "$state" = locked ] || wait_for_worker_session
+	fi
+	for unit in swarmnet-worker swarmnet-docker-api swarmnet-docker-read-only; do restart_daemon $unit; done
+	if [ "$state" = locked ]; then
 		echo "swarmnet: the restart has locked this manager. Before you upgrade the next host, run: swarmnet swarm unlock" >&2
 	fi
 }
 
-manager_state() {
-	env -i /usr/bin/timeout 30 /usr/bin/swarmnet -H unix:///run/swarmnet/manager.sock info \
-		--format '{{.Swarm.LocalNodeState}}' 2>/dev/null
+restart_daemon() {
+	systemctl try-restart "$1.service" ||
+		echo "swarmnet: $1 did not start, and systemd keeps trying. Run: journalctl -u $1" >&2
+}
+
+is_running() { systemctl is-active --quiet "$1.service"; }
+
+# The worker needs a leader to announce its restart to, and a manager reports ready before one is elected.
+wait_for_worker_session() {
+	deadline=$(($(date +%s) + 60))
+	while is_running swarmnet-worker; do
+		case $(daemon_info worker '{{.Swarm.LocalNodeState}}/{{.Swarm.ConnectedManager}}') in
+		active/ | "") ;;
+		*) return 0 ;;
+		esac
+		if [ "$(date +%s)" -ge $deadline ]; then
+			echo "swarmnet: the worker reaches no leader, so it restarts unannounced. Run: swarmnet status" >&2
+			return 0
+		fi
+		sleep 1
+	done
+}
+
+# daemon_info DAEMON TEMPLATE prints nothing if the daemon does not answer.
+daemon_info() {
+	env -i /usr/bin/timeout 30 /usr/bin/swarmnet info "--$1" --format "$2" 2>/dev/null || true
 }
 
 # Tasks keep running unless the host left the swarm first.

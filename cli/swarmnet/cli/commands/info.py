@@ -39,8 +39,9 @@ def info(session: Session, *, kind: Kind | None, quiet: bool, format_: str) -> N
     The exit status is 1 if a daemon does not respond or reports an error. Not being in a swarm is not an
     error.
 
-    --format offers the .Swarm fields of `docker info`, and .Swarm.ClusterVersion. If both daemons run, it
-    describes the manager, unless only the worker is in a swarm.
+    --format offers the .Swarm fields of `docker info`, .Swarm.ClusterVersion and a worker's
+    .Swarm.ConnectedManager. If both daemons run, it describes the manager, unless only the worker is in a
+    swarm.
 
     \b
     Example:
@@ -80,6 +81,7 @@ def _document(info: local_pb2.LocalInfo) -> dict[str, object]:
         "ControlAvailable": controls,
         "ClusterVersion": format_version(info.cluster_version) if info.cluster_version else "",
         "ClusterVersionHeldBy": list(info.version_held_by),
+        "ConnectedManager": info.manager_id,
     }
     return {"ServerVersion": info.version, "Swarm": swarm}
 

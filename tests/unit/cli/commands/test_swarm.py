@@ -338,6 +338,12 @@ def test_info_shows_the_cluster_version_and_what_holds_it_back(host: Host) -> No
     assert (swarm["ClusterVersion"], swarm["ClusterVersionHeldBy"]) == ("0.2", held_by)
 
 
+def test_info_gives_scripts_the_workers_connected_manager(host: Host) -> None:
+    info = local_pb2.LocalInfo(role=types.ROLE_WORKER, state="active", manager_id="m1")
+    host.worker().answers["GetInfo"] = [info]
+    assert host.swarmnet("info", "--worker", "--format", "{{.Swarm.ConnectedManager}}").out == "m1\n"
+
+
 def test_info_reports_a_managers_problem_and_fix(host: Host) -> None:
     fake = host.manager()
     fake.answers["GetInfo"] = [local_pb2.LocalInfo(version="1.2.3", role=types.ROLE_MANAGER, state="active")]
