@@ -36,7 +36,7 @@ wait_for_worker_session() {
 	deadline=$(($(date +%s) + 60))
 	while is_running swarmnet-worker; do
 		case $(daemon_info worker '{{.Swarm.LocalNodeState}}/{{.Swarm.ConnectedManager}}') in
-		active/ | "") ;;
+		active/ | "") ;; # in a swarm without a session, or not answering: keep waiting
 		*) return 0 ;;
 		esac
 		if [ "$(date +%s)" -ge $deadline ]; then
