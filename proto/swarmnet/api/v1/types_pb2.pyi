@@ -121,6 +121,10 @@ class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conditi
     """processes of the task with the id `subject` outlive SIGKILL. Since 0.7.0"""
     CONDITION_KIND_PACKET_LOSS: _ConditionKind.ValueType  # 183
     """many of the peer's probes are lost, but not all. Since 0.7.0"""
+    CONDITION_KIND_WRONG_SOURCE: _ConditionKind.ValueType  # 190
+    """Frames of the unencrypted `network` are dropped, because they come from another address than that of the node to
+    which their task's address is bound. `peer_node_id` and `peer_address` are set if known. Since 0.8.0
+    """
 
 class ConditionKind(_ConditionKind, metaclass=_ConditionKindEnumTypeWrapper): ...
 
@@ -159,6 +163,10 @@ CONDITION_KIND_UNKILLABLE_TASK: ConditionKind.ValueType  # 182
 """processes of the task with the id `subject` outlive SIGKILL. Since 0.7.0"""
 CONDITION_KIND_PACKET_LOSS: ConditionKind.ValueType  # 183
 """many of the peer's probes are lost, but not all. Since 0.7.0"""
+CONDITION_KIND_WRONG_SOURCE: ConditionKind.ValueType  # 190
+"""Frames of the unencrypted `network` are dropped, because they come from another address than that of the node to
+which their task's address is bound. `peer_node_id` and `peer_address` are set if known. Since 0.8.0
+"""
 Global___ConditionKind: _TypeAlias = ConditionKind  # noqa: Y015
 
 class _Transport:
