@@ -13,6 +13,7 @@ from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.api.v1.types_pb2 import TASK_STATE_FAILED as FAILED
 from swarmnet.api.v1.types_pb2 import TASK_STATE_PREPARING as PREPARING
 from swarmnet.api.v1.types_pb2 import TASK_STATE_RUNNING as RUNNING
+from swarmnet.core.orchestrator.leader_contact import Alone, Connected, Refused, Unconfirmed
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.assignment import needed_images
 from swarmnet.worker.orchestrator.local_restarts import shared_storage
@@ -21,11 +22,13 @@ from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFil
 from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 
+RUN_ONCE = [{"stateful": True}, {"addresses": [{"network": NET}]}]
+
 
 class Worker:
     """An agent whose passes the test runs, on the test's clock."""
 
-    def __init__(self, folder, ping=None):
+    def __init__(self, folder, ping=lambda: asyncio.sleep(0)):
         self.ping, self.lag_s = ping, 0
         self.bench, self.folder, self.now = Bench(folder / "endpoints.json"), folder / "histories", 1e9
         self.tasks, self.woken = self.bench.tasks, asyncio.Event()
@@ -52,17 +55,18 @@ class Worker:
         self.assignment = dispatcher.Assignment(node_id="n", tasks=[task(service_id=service_id, spec=spec)])
         self.assignment.tasks[0].earlier_attempts.count = earlier
         await self.connect()
-        self.restarter.set_alone(True)
+        self.restarter.set_contact(Alone())
         await self.wait(0)
 
     async def connect(self):
-        self.restarter.set_alone(False)
+        self.restarter.set_contact(Connected())
         self.agent.assign(self.assignment)
         await self.wait(0)
+        await self.wait(0)  # a ping takes a turn of the event loop to start, and one to end
 
     async def restart(self):
         self._start_process()
-        self.restarter.set_alone(True)
+        self.restarter.set_contact(Alone())
         self.agent.resume(self.assignment)
         await self.wait(0)
 
@@ -71,6 +75,7 @@ class Worker:
         self.now += seconds
         for _ in range(2):
             await self.agent.reconcile(self.now)
+            await asyncio.sleep(0)
         return self.tasks.is_alive(TASK)
 
     async def end(self, state=FAILED, **fields):
@@ -138,7 +143,7 @@ async def test_task_stays_down_if_a_newer_task_has_its_address(worker, monkeypat
     monkeypatch.setattr("swarmnet.worker.network.reconciler.number_of", lambda _: 5)
     await worker.connect()
     ((own, _),) = gossip.published[NET]
-    worker.restarter.set_alone(True)
+    worker.restarter.set_contact(Alone())
     await worker.end()
     gossip.remote = (replace(ENDPOINT, ip=own.ip, number=own.number - age),)
     assert await worker.wait(10) == bool(gossip.published[NET]) == restarts
@@ -203,17 +208,35 @@ async def test_attempts_outside_the_window_do_not_count(worker):
     assert not await worker.survives_crash()
 
 
-@pytest.mark.parametrize("stateful", [False, True])
+@pytest.mark.parametrize("spec", [{}, *RUN_ONCE])
 @pytest.mark.parametrize("past", ["withheld", "sent", "unknown"])
-async def test_stateful_task_restarts_only_if_no_leader_can_know_of_its_end(worker, stateful, past):
-    await worker.run_alone(stateful=stateful)
+async def test_task_that_must_run_once_restarts_only_if_no_leader_can_know_of_its_end(worker, spec, past):
+    await worker.run_alone(**spec)
     await worker.end()
     if past == "sent":
         await worker.connect()
     elif past == "unknown":
         shutil.rmtree(worker.folder)
     await worker.restart()
-    assert await worker.wait(60) == (not stateful or past == "withheld")
+    assert await worker.wait(60) == (not spec or past == "withheld")
+
+
+@pytest.mark.parametrize("spec", [{}, *RUN_ONCE])
+@pytest.mark.parametrize("expected", [TASK, "an-older-task"])
+async def test_after_a_restore_a_task_restarts_unless_it_may_run_twice(worker, spec, expected):
+    await worker.run_alone(**spec)
+    worker.restarter.set_contact(Unconfirmed(frozenset([expected])))
+    restarts = await worker.survives_crash()
+    assert restarts == (not spec or expected == TASK)
+    assert ("the restored swarm does not expect it" in worker.agent.own_tasks()[0].task.message) != restarts
+
+
+async def test_refused_worker_gives_up_a_restart(worker):
+    await worker.run_alone()
+    await worker.end()
+    worker.restarter.set_contact(Refused())
+    assert not await worker.wait(60)
+    assert worker.reported.state == FAILED
 
 
 @pytest.mark.parametrize("is_alive", [False, True])

@@ -23,6 +23,10 @@ OLDER_MANAGER: Final = "is of an earlier release, which cannot do this"
 NO_RENAMING: Final = "renaming services is not supported"
 NO_MODE_CHANGE: Final = "service mode change is not allowed"
 NOT_LOCKED: Final = "swarm is not locked"
+UNCONFIRMED_WORKER: Final = (
+    "this swarm was restored from a backup, and no operator has confirmed this worker yet"
+)
+"""Managers up to 0.7.0 send it without a cause."""
 NETWORK_NOT_FOUND: Final = "network {} not found"
 SERVICE_CHANGE: Final = "service {} {}"
 GAINS: Final = "gains"
@@ -31,6 +35,7 @@ _CAUSES: Final[dict[str, str]] = {
     NO_RENAMING: Cause.IMMUTABLE_FIELD,
     NO_MODE_CHANGE: Cause.IMMUTABLE_FIELD,
     NOT_LOCKED: Cause.NOT_LOCKED,
+    UNCONFIRMED_WORKER: Cause.UNCONFIRMED_WORKER,
 }
 
 

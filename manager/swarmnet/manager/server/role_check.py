@@ -13,9 +13,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat import wording
 from swarmnet.core.errors import FailedPrecondition, NoLeader, PermissionDenied, Unauthenticated
 from swarmnet.core.identity.clients import CLIENT_KINDS, is_client_accepted, known_client
 from swarmnet.core.identity.roles import wanted_role
+from swarmnet.core.orchestrator.leader_contact import unconfirmed_details
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import Event, State
 from swarmnet.host.aio.cancellation import Cancellable
 from swarmnet.manager.identity import NODE_ROLES, Caller, current_caller
@@ -43,7 +46,7 @@ def check_recognized(state: State, members: Container[str], caller: Caller, serv
         return
     node = state.get(types.Node, caller.node_id)
     if not (node is not None and service == AUTHORITY and _is_newly_demoted(node)):
-        _check_role(node, caller, role)
+        _check_role(state, caller, role)
 
 
 def _check_client(state: State, client_id: str) -> None:
@@ -60,11 +63,12 @@ def _check_client(state: State, client_id: str) -> None:
 
 def check_worker(state: State, caller: Caller) -> None:
     """Raise Unauthenticated if the caller is no longer a worker. Dispatcher sessions have their own check."""
-    _check_role(state.get(types.Node, caller.node_id), caller, types.ROLE_WORKER)
+    _check_role(state, caller, types.ROLE_WORKER)
 
 
-def _check_role(node: types.Node | None, caller: Caller, role: types.Role.ValueType) -> None:
+def _check_role(state: State, caller: Caller, role: types.Role.ValueType) -> None:
     """Raise Unauthenticated unless the caller's node still has the role."""
+    node = state.get(types.Node, caller.node_id)
     if node is None or node.role != role:
         raise Unauthenticated(
             f"node {caller.node_id} is no longer part of this swarm"
@@ -73,18 +77,18 @@ def _check_role(node: types.Node | None, caller: Caller, role: types.Role.ValueT
             hint="It was removed or changed role. If the swarm is missing none of that node's changes, run "
             "`swarmnet swarm leave --force` on it and join again.",
         )
-    check_confirmed(node)
+    check_confirmed(state, caller.node_id)
 
 
-def check_confirmed(node: types.Node | None) -> None:
+def check_confirmed(state: State, node_id: str) -> None:
     """Raise FailedPrecondition if the node is a worker that no operator has confirmed since a restore."""
+    node = state.get(types.Node, node_id)
     if node is not None and node.unconfirmed:
         raise FailedPrecondition(
-            "this swarm was restored from a backup, and no operator has confirmed this worker yet",
-            hint=f"Run `swarmnet node update --availability active {node.meta.id}` on a manager. The "
-            "worker's "
+            wording.UNCONFIRMED_WORKER,
+            hint=f"Run `swarmnet node update --availability active {node_id}` on a manager. The worker's "
             "tasks keep running meanwhile.",
-        )
+        ).with_details(**unconfirmed_details(state.get_index(Placement).tasks_on(node_id).values()))
 
 
 def check_may_join(state: State, node_id: str) -> None:

@@ -31,6 +31,9 @@ def test_texts_that_older_releases_match_are_unchanged():
         "NETWORK_NOT_FOUND": "network {} not found",
         "SERVICE_CHANGE": "service {} {}",
         "GAINS": "gains",
+        "UNCONFIRMED_WORKER": (
+            "this swarm was restored from a backup, and no operator has confirmed this worker yet"
+        ),
     }
 
 

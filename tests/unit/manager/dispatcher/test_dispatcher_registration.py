@@ -9,7 +9,7 @@ from ipaddress import ip_address
 import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
-from tests.unit.dispatcher_bench import Bench, new_worker, running
+from tests.unit.dispatcher_bench import Bench, assigned, new_worker, running
 from tests.unit.obedient_worker import LOCAL_PEER, ObedientWorker
 from tests.unit.rewording import reword
 
@@ -17,6 +17,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
 from swarmnet.core.identity.node_status import has_left, is_refused
+from swarmnet.core.orchestrator.leader_contact import Unconfirmed, contact_after
 from swarmnet.manager.dispatcher.admission import NEW_REASON_S, QUIET_S, RETURN_S
 from swarmnet.manager.dispatcher.registration import DataPathAddresses
 from swarmnet.manager.identity import Caller, CallerRole, set_caller
@@ -91,6 +92,19 @@ async def test_unconfirmed_worker_is_refused_until_an_operator_confirms_it(bench
         bench.store.state, types.Node, "node-w1", lambda node: set_unconfirmed(node, unconfirmed=False)
     )
     await bench.worker(1).until(lambda a: True)
+
+
+async def test_unconfirmed_worker_learns_which_tasks_get_no_successor(bench: Bench) -> None:
+    tasks = {name: assigned(name, "node-w1") for name in ("web", "db", "dns", "stopping-db")}
+    tasks["other-db"] = assigned("other-db", "node-w2")
+    tasks["db"].spec.stateful = tasks["stopping-db"].spec.stateful = tasks["other-db"].spec.stateful = True
+    tasks["dns"].spec.addresses.add(network="net")
+    tasks["stopping-db"].desired_state = types.TASK_STATE_SHUTDOWN
+    await bench.put(*tasks.values())
+    await bench.edit(types.Node, "node-w1", lambda node: setattr(node, "unconfirmed", True))
+    with pytest.raises(FailedPrecondition) as refusal:
+        await bench.worker(1).ended()
+    assert contact_after([refusal.value]) == Unconfirmed(frozenset({"db", "dns"}))
 
 
 async def test_returning_node_is_not_marked_down_again(bench: Bench, raft: LateRaft) -> None:

@@ -23,9 +23,12 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.encryption_pb2 import ProbeQuestion
 from swarmnet.api.v1.local_pb2 import LocalInfo
 from swarmnet.core.errors import (
+    Cause,
     FailedPrecondition,
     Internal,
     NoLeader,
+    ResourceExhausted,
+    SwarmLocked,
     SwarmnetError,
     Unauthenticated,
     Unavailable,
@@ -34,12 +37,13 @@ from swarmnet.core.identity.session_proof import is_signed_by
 from swarmnet.core.limits import MAX_NODE_QUERIES
 from swarmnet.core.network.keys.key_chain import KeyOffer
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.orchestrator.leader_contact import Alone, Connected, Contact, Refused, Unconfirmed
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.aio import reachability
 from swarmnet.host.node.channel import node_channel
 from swarmnet.worker.session import stream as session_module
 from swarmnet.worker.session.addresses import MAX_EARLIER, KnownManagers
-from swarmnet.worker.session.stream import ANSWER_TIMEOUT_S, Session
+from swarmnet.worker.session.stream import ANSWER_TIMEOUT_S, Session, keep_error
 
 BOOT_KEY = PairKey(SecretBytes(bytes(range(32))))
 RUNNING = dispatcher.TaskStatus(task_id="t1", state=types.TASK_STATE_RUNNING)
@@ -51,6 +55,7 @@ class Worker:
     def __init__(self, state_dir: Path, *managers: StandIn) -> None:
         identity = managers[0].worker()
         self.got: asyncio.Queue[dispatcher.Assignment] = asyncio.Queue()
+        self.contacts: asyncio.Queue[Contact] = asyncio.Queue()
         self.managers = KnownManagers(state_dir, random.Random(1))
         self.managers.replace(assignment(*managers).managers)
         self.session = Session(
@@ -60,7 +65,9 @@ class Worker:
             self.got.put_nowait,
             random.Random(1),
             answer=self.answer,
+            explain=keep_error,
             sign=BOOT_KEY.sign,
+            set_contact=self.contacts.put_nowait,
         )
 
     async def answer(self, question: dispatcher.Question) -> dispatcher.Answer:
@@ -454,6 +461,37 @@ async def test_managers_refusal_takes_precedence_over_connection_errors(
             stream = await manager.stream()
             assert worker.session.last_error == f"{refusal.message}. Say so."
             stream.close(refusal)
+
+
+@pytest.mark.parametrize(
+    ("error", "contact"),
+    [
+        (NoLeader(), Alone()),
+        (SwarmLocked(), Alone()),
+        (ResourceExhausted("the leader's disk is full"), Alone()),
+        (Unauthenticated("this node was removed"), Refused()),
+        (FailedPrecondition("this node is connected from another host"), Refused()),
+        (
+            FailedPrecondition("any words").with_details(cause=Cause.UNCONFIRMED_WORKER, tasks="t1 t2"),
+            Unconfirmed(frozenset({"t1", "t2"})),
+        ),
+        (  # from 0.7.0
+            FailedPrecondition(
+                "this swarm was restored from a backup, and no operator has confirmed this worker yet"
+            ),
+            Unconfirmed(frozenset()),
+        ),
+    ],
+)
+async def test_only_an_error_about_the_node_counts_as_a_refusal(
+    manager: StandIn, tmp_path: Path, error: SwarmnetError, contact: Contact
+) -> None:
+    worker = Worker(tmp_path, manager)
+    async with worker.running(), asyncio.timeout(TIMEOUT_S):
+        (await manager.stream()).close(error)
+        assert await worker.contacts.get() == contact
+        (await manager.stream()).assign(assignment(manager))
+        assert await worker.contacts.get() == Connected()
 
 
 async def test_foreign_manager_at_a_former_address_is_not_reported(manager: StandIn, tmp_path: Path) -> None:

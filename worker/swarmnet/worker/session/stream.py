@@ -30,6 +30,7 @@ from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.identity.session_proof import proof_message
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_NODE_QUERIES
 from swarmnet.core.network.keys.key_chain import Opener
+from swarmnet.core.orchestrator.leader_contact import Connected, Contact, contact_after
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.aio.reachability import Port, probe_addresses
 from swarmnet.host.aio.streams import preserve_status
@@ -75,7 +76,7 @@ class Session:
 
     `connect` opens a channel to an address, `hello` builds the node's current Hello, and `sign` signs with
     the key named in it. `assigned` receives assignments, `answer` handles node queries, and `explain` may
-    refine a connection error. `set_alone` learns whether this node has neither a leader nor a refusal.
+    refine a connection error. `set_contact` learns the outcome of each attempt.
     """
 
     def __init__(
@@ -89,9 +90,9 @@ class Session:
         answer: Answering,
         explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]] = keep_error,
         sign: Callable[[bytes], bytes],
-        set_alone: Callable[[bool], None] = lambda is_alone: None,
+        set_contact: Callable[[Contact], None] = lambda contact: None,
     ) -> None:
-        self._set_alone = set_alone
+        self._set_contact = set_contact
         self._managers = managers
         self._explain = explain
         self._sign = sign
@@ -225,7 +226,7 @@ class Session:
                         return removed
                     lasted_s = asyncio.get_running_loop().time() - began if self._connected else 0.0
                     self._connected = ""
-                    self._set_alone(self.refusal is None)
+                    self._set_contact(contact_after(self._failures.values()))
                     if lasted_s > _SHORT_S:
                         pause_s = FIRST_PAUSE_S
                         break
@@ -312,7 +313,7 @@ class Session:
             log.info("session established", manager=manager.address)
             self._connected, self._answer_timeout_s = manager.address, ANSWER_TIMEOUT_S
             self._failures.clear()
-            self._set_alone(False)
+            self._set_contact(Connected())
         if assignment.heartbeat_period_ms:
             self._state.heartbeat_s = assignment.heartbeat_period_ms / 1000
         if self._stream is not None:

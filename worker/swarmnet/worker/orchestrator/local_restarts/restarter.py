@@ -1,7 +1,8 @@
 """Restarts services' tasks in place while the worker has no leader.
 
-An end is either reported or repaired. A repaired task keeps its id and addresses, so peers need nothing from
-a manager, and the managers see a task that never stopped, with a count of its restarts.
+When a task exits, the worker either tells the managers or restarts it. A restarted task keeps its id and
+addresses, so peers need nothing from a manager, and the managers see a task that never stopped, with a count
+of its restarts. `states.decide` chooses; this module gathers its inputs and keeps the results.
 """
 
 from __future__ import annotations
@@ -9,29 +10,70 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Collection, Coroutine, Mapping
-from dataclasses import replace
-from typing import Any, Final
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, NamedTuple, TypeVar
 
 import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
-from swarmnet.core.differences import changed_keys
+from swarmnet.core.orchestrator.leader_contact import Alone, Connected, Contact, Refused, Unconfirmed
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment
+from swarmnet.worker.orchestrator.assigned import TaskAssignment
 from swarmnet.worker.orchestrator.local_restarts.history import MIN_DELAY_S, History
 from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
+from swarmnet.worker.orchestrator.local_restarts.states import (
+    Delayed,
+    Due,
+    End,
+    Examining,
+    Reported,
+    Running,
+    Situation,
+    Starting,
+    State,
+    Withheld,
+    decide,
+)
 from swarmnet.worker.orchestrator.task_spec import has_ended
 
 log = structlog.get_logger()
+
+T = TypeVar("T")
 
 _RECONNECT_S: Final = 0.5
 """The wait after a session ends. It also defers restarts to a pass that has the session's last assignment."""
 
 
+class _Ping(NamedTuple):
+    sent_at: float
+    answer: asyncio.Task[None]
+
+
+@dataclass(slots=True)
+class _Record:
+    """A task's state, and the inquiries about its latest end."""
+
+    state: State = field(default_factory=Starting)
+    ping: _Ping | None = None
+    storage_check: asyncio.Task[str] | None = None
+
+    def cancel_ping(self) -> None:
+        if self.ping is not None:
+            self.ping.answer.cancel()
+            self.ping = None
+
+    def cancel_inquiries(self) -> None:
+        self.cancel_ping()
+        if self.storage_check is not None:
+            self.storage_check.cancel()
+            self.storage_check = None
+
+
 class Restarter:
-    """Decides which ends are withheld from the managers, and when those tasks start again.
+    """Keeps the state of each service's task, and says which to start again: none before `set_contact`.
 
     `find_shared` describes a task's shared storage, if any. `wake` requests a reconciliation pass. `ping`
     returns once the session has proved to be alive. `state_since` dates a task's state, which a slow pass
@@ -43,106 +85,86 @@ class Restarter:
         histories: HistoryFiles,
         find_shared: Callable[[types.Task], Coroutine[Any, Any, str]],
         wake: Callable[[], None],
-        ping: Callable[[], Coroutine[Any, Any, None]] | None = None,
+        ping: Callable[[], Coroutine[Any, Any, None]] = lambda: asyncio.sleep(0),
         state_since: Callable[[str], float] = lambda task_id: math.inf,
     ) -> None:
-        self._ping, self._state_since = ping, state_since
-        self._pinged_at: dict[str, float] = {}
-        self._pings: dict[str, asyncio.Task[None]] = {}
         self._histories, self._find_shared, self._wake = histories, find_shared, wake
-        self._is_alone = False
-        self._wait_s = MIN_DELAY_S
-        self._not_before: float | None = None
-        self._checks: dict[str, asyncio.Task[str]] = {}
-        self._withheld: dict[str, float] = {}
-        """When each task whose end is withheld may start; infinite while its storage is being examined."""
-        self._obstacles: dict[str, str] = {}
-        self._settled: dict[str, TaskStatus] = {}
-        """The reviewed statuses of live tasks. Only another status can change their histories."""
+        self._ping, self._state_since = ping, state_since
+        self._contact: Contact = Refused()
+        self._search_s = MIN_DELAY_S
+        """How long to look for a leader. A new process needs longer than one that has just had a session."""
+        self._searched_until: float | None = None
+        """None until the first pass after the contact has changed."""
+        self._records = defaultdict[str, _Record](_Record)
         self.due: frozenset[str] = frozenset()
         """The ids of the tasks to start in this pass."""
 
-    def set_alone(self, is_alone: bool) -> None:
-        """Record whether this worker lacks a leader, and no manager has refused it."""
-        if is_alone != self._is_alone:
-            self._is_alone, self._not_before = is_alone, None
-            _cancel_except(self._pings, ())
-            self._wake()
-        if not is_alone:
-            self._wait_s = _RECONNECT_S
+    def set_contact(self, contact: Contact) -> None:
+        """Record what the session has found out about the leader."""
+        if contact == self._contact:
+            return
+        self._contact, self._searched_until = contact, None
+        if isinstance(contact, Connected):
+            self._search_s = _RECONNECT_S
+        for record in self._records.values():
+            record.cancel_ping()  # it tested the previous session
+        self._wake()
 
     def review(self, assignment: TaskAssignment, known: Mapping[str, TaskStatus], now: float) -> None:
-        """Decide about each ended task. An end that is not withheld is first saved as reported."""
+        """Bring the tasks' states and histories up to date with their statuses in `known`."""
+        if self._searched_until is None:
+            self._searched_until = now + self._search_s
+        situation = Situation(self._contact, self._searched_until, now, _boot_time())
+        present = assignment.tasks.keys() & known.keys()
         self._histories.keep_only(assignment.tasks)
-        if self._not_before is None:
-            self._not_before = now + self._wait_s
-        self._withheld, self._obstacles = {}, {}
-        for task_id in self._settled.keys() - assignment.tasks.keys():
-            del self._settled[task_id]
-        for task_id in changed_keys(known, self._settled):
-            status, assigned = known[task_id], assignment.tasks.get(task_id)
-            self._settled.pop(task_id, None)
-            if assigned is None or not _is_kept_running(assigned.task):
+        for task_id in self._records.keys() - present:
+            self._records.pop(task_id).cancel_inquiries()
+        due = []
+        for task_id in present:
+            record, status = self._records[task_id], known[task_id]
+            if isinstance(record.state, Running) and _is_running(status):
                 continue
-            saved = self._histories.get(task_id)
-            # Without a history, an earlier worker may have reported the end.
-            history = saved or History(was_reported=not _is_running(status))
-            history = history.observe(status, min(now, self._state_since(task_id)))
-            if has_ended(status):
-                if assigned.should_run and assignment.may_restart:
-                    self._review_end(assigned, status, history, assignment.blobs)
-                if task_id not in self._withheld and not history.was_reported:
-                    history = replace(history, was_reported=True)
-            else:
-                self._settled[task_id] = status
-            if history is not saved:
-                self._histories.put(task_id, history)
-        _cancel_except(self._checks, self._withheld.keys() | self._obstacles.keys())
-        _cancel_except(self._pings, self._withheld)
-        self._pinged_at = {id_: self._pinged_at.get(id_, now) for id_ in self._pings}
-        for (
-            task_id,
-            pinged_at,
-        ) in self._pinged_at.items():  # however old the end, a leader gets time to answer
-            self._withheld[task_id] = max(self._withheld[task_id], pinged_at + MIN_DELAY_S)
-        self.due = frozenset(id_ for id_, due_at in self._withheld.items() if now >= due_at)
+            if _is_kept_running(assignment.tasks[task_id].task):
+                self._review_task(record, status, assignment, situation)
+            if isinstance(record.state, Due):
+                due.append(task_id)
+        self.due = frozenset(due)
 
-    def _review_end(
-        self, assigned: AssignedTask, end: TaskStatus, history: History, blobs: Mapping[str, bytes]
+    def _review_task(
+        self, record: _Record, status: TaskStatus, assignment: TaskAssignment, situation: Situation
     ) -> None:
-        task, earlier = assigned.task, assigned.earlier_attempts
-        obstacle = history.obstacle(task, end, earlier=earlier, blob_ids=blobs, boot_time=_boot_time())
-        if not self._is_alone and (obstacle or history.was_reported or self._is_session_alive(end.task_id)):
-            return
-        if (found := obstacle or self._shared_storage(task)) is None:
-            self._withheld[end.task_id] = math.inf
-        elif found:
-            self._obstacles[end.task_id] = found
+        task_id = status.task_id
+        saved = self._histories.get(task_id)
+        # Without a history, an earlier worker may have reported the end.
+        history = saved or History(was_reported=not _is_running(status))
+        history = history.observe(status, min(situation.now, self._state_since(task_id)))
+        if has_ended(status):
+            record.state = decide(_end_of(record, status, history, assignment, situation.now), situation)
         else:
-            self._withheld[end.task_id] = max(history.due_at(task), self._not_before or 0)
+            record.state = Running() if _is_running(status) else Starting()
+        if isinstance(record.state, Reported):  # saved before the report, which may be the process's last act
+            history = replace(history, was_reported=True)
+        if history != saved:
+            self._histories.put(task_id, history)
+        self._inquire(record, assignment.tasks[task_id].task, situation.now)
 
-    def _is_session_alive(self, task_id: str) -> bool:
-        """Report whether a manager has answered since a task ended.
+    def _inquire(self, record: _Record, task: types.Task, now: float) -> None:
+        """Start the inquiries that the task's state waits for, and cancel the others."""
+        match record.state:
+            case Examining() | Delayed() | Due():
+                if isinstance(self._contact, Connected) and record.ping is None:
+                    record.ping = _Ping(now, self._start(self._ping()))
+                if isinstance(record.state, Examining) and record.storage_check is None:
+                    record.storage_check = self._start(self._find_shared(task))
+            case Reported(obstacle) if obstacle:
+                record.cancel_ping()  # the storage check stays, since the obstacle may be its result
+            case _:
+                record.cancel_inquiries()
 
-        A dead connection looks alive for seconds, and an end that was sent into it may still arrive.
-        """
-        if self._ping is None:
-            return True
-        if task_id not in self._pings:
-            self._pings[task_id] = asyncio.create_task(self._ping())
-            self._pings[task_id].add_done_callback(lambda _: self._wake())
-        return self._pings[task_id].done()
-
-    def _shared_storage(self, task: types.Task) -> str | None:
-        """Return the result of `find_shared`, or None until there is one."""
-        if not task.spec.mounts:
-            return ""
-        if (check := self._checks.get(task.meta.id)) is None:
-            check = self._checks[task.meta.id] = asyncio.create_task(self._find_shared(task))
-            check.add_done_callback(lambda _: self._wake())
-        if not check.done():
-            return None
-        return f"its mounts cannot be examined: {error}" if (error := check.exception()) else check.result()
+    def _start(self, inquiry: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        job = asyncio.create_task(inquiry)
+        job.add_done_callback(lambda _: self._wake())
+        return job
 
     def record_start(self, task: types.Task, end: TaskStatus | None) -> None:
         """Record that a task is about to start: for the first time, or again after `end`."""
@@ -152,9 +174,7 @@ class Restarter:
                 self._histories.put(task_id, History())
         elif end is not None:
             self._histories.put(task_id, history := history.restarted(task, end, _boot_time()))
-            del self._withheld[task_id]
-            self._checks.pop(task_id, None)
-            _cancel_except(self._pings, self._withheld)
+            self._records.pop(task_id).cancel_inquiries()
             log.warning("restarting task without a leader", task=task_id, count=history.restarts.count)
 
     def restarts_of(self, task_id: str) -> types.LocalRestarts | None:
@@ -163,7 +183,7 @@ class Restarter:
 
     def for_report(self, status: TaskStatus) -> TaskStatus:
         """Return the status for the managers. A new stream sends it before a leader accepts the session."""
-        if status.task_id in self._withheld:  # managers ignore a step back
+        if isinstance(self._state_of(status.task_id), Withheld):  # managers ignore a step back
             status = TaskStatus(task_id=status.task_id, state=types.TASK_STATE_PREPARING)
         if (restarts := self.restarts_of(status.task_id)) is None:
             return status
@@ -174,28 +194,59 @@ class Restarter:
         return counted
 
     def outlook(self, task: types.Task) -> str:
-        """Say whether an ended task will start again. With a leader, return ""."""
-        if not self._is_alone:
+        """Say whether an ended task will start again. If that is not up to the worker, return ""."""
+        if not isinstance(self._contact, Alone | Unconfirmed):
             return ""
         if is_job(task.spec):
             return "only a leader continues a job"
-        if (task_id := task.meta.id) in self._obstacles:
-            return f"not restarted, because {self._obstacles[task_id]}"
-        if self._withheld.get(task_id) == math.inf:
-            return "waiting for its mounts to be examined"
-        return "it restarts after its delay" if task_id in self._withheld else ""
+        match self._state_of(task.meta.id):
+            case Reported(obstacle) if obstacle:
+                return f"not restarted, because {obstacle}"
+            case Examining():
+                return "waiting for its mounts to be examined"
+            case Delayed() | Due():
+                return "it restarts after its delay"
+            case _:
+                return ""
 
     def next_deadline(self, now: float) -> float | None:
-        return min((each for each in self._withheld.values() if now < each < math.inf), default=None)
+        """Return the earliest end of a restart delay after `now`, if there is one."""
+        states = (record.state for record in self._records.values())
+        ends = (state.due_at for state in states if isinstance(state, Delayed))
+        return min((end for end in ends if end > now), default=None)
 
     def close(self) -> None:
-        _cancel_except(self._checks, ())
-        _cancel_except(self._pings, ())
+        for record in self._records.values():
+            record.cancel_inquiries()
+
+    def _state_of(self, task_id: str) -> State | None:
+        return self._records[task_id].state if task_id in self._records else None
 
 
-def _cancel_except(jobs: dict[str, asyncio.Task[Any]], kept: Collection[str]) -> None:
-    for task_id in jobs.keys() - kept:
-        jobs.pop(task_id).cancel()
+def _end_of(
+    record: _Record, status: TaskStatus, history: History, assignment: TaskAssignment, now: float
+) -> End:
+    assigned = assignment.tasks[status.task_id]
+    return End(
+        assigned.task,
+        status,
+        history,
+        assigned.earlier_attempts,
+        assignment.blobs,
+        is_wanted=assigned.should_run and assignment.may_restart,
+        shared_storage=_result_of(record.storage_check) if assigned.task.spec.mounts else "",
+        pinged_at=record.ping.sent_at if record.ping else now,
+        is_ping_answered=record.ping is not None and record.ping.answer.done(),
+    )
+
+
+def _result_of(storage_check: asyncio.Task[str] | None) -> str | None:
+    """Return what `find_shared` has found, or None until it has ended. Its failure keeps the task down."""
+    if storage_check is None or not storage_check.done():
+        return None
+    if error := storage_check.exception():
+        return f"its mounts cannot be examined: {error}"
+    return storage_check.result()
 
 
 def _is_kept_running(task: types.Task) -> bool:
