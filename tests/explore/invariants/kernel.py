@@ -37,7 +37,6 @@ _CLEAN_UP_S: Final = 20
 _TUNNELS: Final = """
     for each in /run/swarmnet/netns/sn-*; do nsenter --net=$each ip -d -j link show type vxlan || true; done
 """
-_ENCRYPTED_PORTS: Final = range(20000, 24096)
 _BINDING_S, _REBINDING_S = 25, 70
 """The waits for a first probe, and after a router has used another address (docs/network-reference.md)."""
 
@@ -73,7 +72,7 @@ def _flaws(evidence: Evidence, endpoint: Endpoint) -> Iterator[str]:
 
 
 def addresses_are_bound_to_their_nodes(evidence: Evidence) -> Iterator[str]:
-    """Every tunnel accepts an address only from its node; a plain one only once no old daemon is left.
+    """Every tunnel accepts an address only from its node.
 
     A VXLAN device checks that while it learns. With a router, only a policy requires it.
     """
@@ -89,8 +88,8 @@ def addresses_are_bound_to_their_nodes(evidence: Evidence) -> Iterator[str]:
                 if vxlan["id"] in optional:
                     continue
                 evidence.counts["tunnels checked for their binding"] += 1
-                if vxlan["learning"] != (vxlan["port"] in _ENCRYPTED_PORTS or not swarm.model.outdated):
-                    yield f"VNI {vxlan['id']} is {'bound' if vxlan['learning'] else 'unbound'} on {host}"
+                if not vxlan["learning"]:
+                    yield f"VNI {vxlan['id']} is unbound on {host}"
 
     limit_s = _REBINDING_S if swarm.model.setup.router else _BINDING_S
     yield from evidence.lasting(lambda: list(mismatches()), limit_s)
