@@ -3,6 +3,7 @@
 from contextlib import nullcontext
 from pathlib import Path
 
+from swarmnet.manager.dispatcher.uplink import Link
 from swarmnet.manager.raft.transport.trust import Trust
 from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
 
@@ -21,6 +22,22 @@ def never_revoke(path):
 
 def ignore(*_):
     pass
+
+
+async def skip(*_):
+    pass
+
+
+class SoundUplink:
+    """The uplink of a leader that is never cut off, because all workers count as on its host."""
+
+    recovered = False
+
+    def is_local(self, worker):
+        return True
+
+    def check(self, silent):
+        return Link.WORKS
 
 
 class UnsavedEpochs(RetiredEpochs):

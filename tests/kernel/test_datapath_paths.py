@@ -183,7 +183,7 @@ def run(host: Host, command: str) -> None:
 def test_esp_in_udp_holder_leaves_the_workers_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmnet.worker.lasting_processes._ROOT", tmp_path)
     (tmp_path / "cgroup.controllers").touch()
-    with closing(Encapsulation(tmp_path / "pipes")) as encapsulation:
+    with closing(Encapsulation(tmp_path / "pipes", offload=False)) as encapsulation:
         encapsulation.open("127.7.7.8")
         pid = (tmp_path / "swarmnet/shims/cgroup.procs").read_text()
         eventually(Path("/proc", pid, "cmdline").read_text, "the holder's exec has finished")
@@ -191,7 +191,10 @@ def test_esp_in_udp_holder_leaves_the_workers_cgroup(tmp_path: Path, monkeypatch
 
 
 def test_esp_in_udp_port_outlives_its_opener_and_is_released_on_close(tmp_path: Path) -> None:
-    first, second = Encapsulation(tmp_path / "pipes"), Encapsulation(tmp_path / "pipes")
+    first, second = (
+        Encapsulation(tmp_path / "pipes", offload=False),
+        Encapsulation(tmp_path / "pipes", offload=False),
+    )
     where = ("127.7.7.7", ESP_IN_UDP_PORT)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other_socket:
         first.open(where[0])

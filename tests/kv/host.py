@@ -45,7 +45,9 @@ class Host:
         self.endpoints = LocalEndpoints(self.registry, self._changed, self.held.__contains__, lambda _: None)
         self.keyring = Keyring(self.registry, sealing, lambda: self.presence.lease)
         no_encryption_reason = "" if sealing else "the test has no keys"
-        self.service = StoreModeService(self.registry, self.endpoints, self.keyring, no_encryption_reason)
+        self.service = StoreModeService(
+            self.registry, self.endpoints, self.keyring, no_encryption_reason, host_routes=list
+        )
         self.endpoints.resume(lambda _: True)
         self._updated = asyncio.Event()
         self._jobs = [

@@ -107,7 +107,7 @@ class FakeKernel:
         """Return the SA with the id in `body`."""
         assert kind == xfrm.GET_SA
         if (sa := self.sas.get((body[:16], body[16:20]))) is None:
-            raise NetlinkError(errno.ESRCH)
+            raise NetlinkError(errno.ESRCH, text="")
         return [memoryview(sa)]
 
     def _apply(self, message: Message) -> NetlinkError | None:
@@ -117,13 +117,13 @@ class FakeKernel:
                 self.before("put SA")
                 key = (body[56:72], body[72:76])
                 if key in self.sas:
-                    return NetlinkError(errno.EEXIST)
+                    return NetlinkError(errno.EEXIST, text="")
                 self.sas[key], self._put[key] = bytearray(body), body
             case xfrm.DELETE_SA:
                 self.before("drop SA")
                 key = (body[:16], body[16:20])
                 if self.sas.pop(key, None) is None:
-                    return NetlinkError(errno.ESRCH)
+                    return NetlinkError(errno.ESRCH, text="")
                 del self._put[key]
             case xfrm.UPDATE_POLICY:
                 self.before("put policy")
@@ -132,7 +132,7 @@ class FakeKernel:
                 self.before("drop policy")
                 (direction,) = struct.unpack_from("=B", body, _SELECTOR_BYTES + 4)
                 if self.policies.pop((direction, body[:_SELECTOR_BYTES]), None) is None:
-                    return NetlinkError(errno.ENOENT)
+                    return NetlinkError(errno.ENOENT, text="")
         return None
 
     def seen_sas(self) -> list[Sa]:

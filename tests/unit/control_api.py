@@ -16,6 +16,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
+from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.schema import new_state
 from swarmnet.manager.control.context import Ask, ControlContext, OpenExec
 from swarmnet.manager.control.servicer import Control
@@ -24,6 +25,7 @@ from swarmnet.manager.network.inventories import Inventories
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
+from swarmnet.manager.raft.transport.link import Absence
 from swarmnet.manager.store import Store
 
 Call: TypeAlias = Callable[[Control], Awaitable[object]]
@@ -139,7 +141,11 @@ async def fail_exec(
 
 
 def make_api(
-    swarm: Store, managers: FakeManagers, ask: Ask = fail_queries, open_exec: OpenExec = fail_exec
+    swarm: Store,
+    managers: FakeManagers,
+    ask: Ask = fail_queries,
+    open_exec: OpenExec = fail_exec,
+    refused: Callable[[SwarmnetError, types.Network], None] = ignore,
 ) -> Control:
     """Return the control API. The caller is root on the manager's host, unless the test has set one."""
 
@@ -160,8 +166,14 @@ def make_api(
             waiting,
             ask,
             open_exec,
+            refused=refused,
+            absence=lambda node_id: Absence.UNKNOWN,
+            disk_space=lambda: None,
+            hint=lambda task: "",
+            key_exchange=lambda: "",
+            awaited=lambda network: [],
+            has_reported=lambda node_id: True,
             may_have=may_have,
-            refused=ignore,
         )
     )
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from tests.permissive import ignore
+from tests.permissive import SoundUplink, ignore
 from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
@@ -45,7 +45,9 @@ class Bench:
         self.raft = local.LocalRaft(self.store)
         self.store.attach(self.raft)
         self.now = 1000.0
-        self.service = DispatcherService(self.store, lambda: MANAGERS, lambda: self.now, refused=ignore)
+        self.service = DispatcherService(
+            self.store, lambda: MANAGERS, lambda: self.now, refused=ignore, uplink=SoundUplink()
+        )
         local.fill(self.store.state, *(new_worker(f"w{n}", n) for n in (1, 2, 3)), local.network("net"))
         self.loops = [asyncio.create_task(loop.run()) for loop in self.service.begin()]
         self.workers: list[ObedientWorker] = []

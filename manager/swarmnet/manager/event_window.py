@@ -25,7 +25,7 @@ Key: TypeAlias = tuple[str, ...]
 class EventWindow:
     """Counts equal audit events and delivers them once per window. `name` labels logs. Not thread-safe."""
 
-    def __init__(self, name: str, deliver: Deliver, window_s: float = WINDOW_S) -> None:
+    def __init__(self, name: str, deliver: Deliver, window_s: float) -> None:
         self.name = name
         self._deliver = deliver
         self._window_s = window_s

@@ -53,8 +53,8 @@ class Leader:
         versions: cluster_version.VersionMonitor,
         clock: Callable[[], float] = time.time,
         *,
-        callers: root_rotation.Callers | None = None,
-        managers: contact.Managers | None = None,
+        callers: root_rotation.Callers,
+        managers: contact.Managers,
     ) -> None:
         self._callers, self._managers = callers, managers
         self._roles = roles
@@ -102,13 +102,12 @@ class Leader:
             Loop("root rotation", self._store, root_rotation.KINDS, rotate_root, self._clock),
             Loop("cluster version", self._store, cluster_version.KINDS, self._versions.plan, self._clock),
         )
-        return (*planned, key_loop, self._roles, *self._dispatcher.begin(), *self._optional())
+        manager_states = Loop(
+            "manager states", self._store, (), contact.ManagerStates(self._managers).plan, self._clock
+        )
+        return (*planned, key_loop, self._roles, *self._dispatcher.begin(), manager_states, *self._optional())
 
     def _optional(self) -> Iterator[Runner]:
-        if self._managers is not None:
-            yield Loop(
-                "manager states", self._store, (), contact.ManagerStates(self._managers).plan, self._clock
-            )
         if TRACING.tracer is not None:
             from swarmnet.manager.network.rotation_spans import RotationSpans
 

@@ -50,7 +50,7 @@ class Subscription:
     """An ordered queue of object changes for one reader. If it overflows, the reader must
     reread the state."""
 
-    def __init__(self, *, indices: bool = False) -> None:
+    def __init__(self, *, indices: bool) -> None:
         self.indices = indices
         """If set, Cluster changes that only allocate a network or node index are delivered too."""
         self._events: list[Event] = []

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
+from tests.permissive import SoundUplink
 from tests.unit.local_raft import commit, fill, node
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -96,7 +97,7 @@ def test_lag_is_exported_as_metrics() -> None:
 def test_manager_stall_does_not_mark_workers_down() -> None:
     """The manager is suspended while its workers keep sending heartbeats."""
     clock = Clock()
-    lag, liveness = LoopLag(clock), Liveness()
+    lag, liveness = LoopLag(clock), Liveness(SoundUplink())
     state = new_state()
     fill(state, *(node(f"w{n}", n) for n in (1, 2)))
 

@@ -60,7 +60,7 @@ class Repository:
     stays unavailable. They may be called from several threads.
     """
 
-    def __init__(self, image: str, credentials: Mapping[str, str], patience: Patience = _PULL) -> None:
+    def __init__(self, image: str, credentials: Mapping[str, str], patience: Patience) -> None:
         path, self.reference = repository_and_reference(image)
         self._patience = patience
         sources = settings.sources_of(image)

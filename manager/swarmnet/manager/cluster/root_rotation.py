@@ -47,7 +47,7 @@ _POLL_S: Final = 0.5
 class Callers:
     """The clients that have called this leader lately, or have a stream open on it."""
 
-    def __init__(self, streaming: Callable[[], Collection[str]] = tuple) -> None:
+    def __init__(self, streaming: Callable[[], Collection[str]]) -> None:
         self._streaming = streaming
         self._called_at: dict[str, float] = {}
         self._since = -math.inf

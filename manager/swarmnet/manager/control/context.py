@@ -88,19 +88,19 @@ class ControlContext:
     open_exec: OpenExec
     refused: Callable[[SwarmnetError, types.Network], None]
     """Records that a request to attach to a network was rejected."""
-    absence: Callable[[str], Absence] = lambda node_id: Absence.UNKNOWN
+    absence: Callable[[str], Absence]
     """Returns the reason why another manager is unreachable."""
-    disk_space: Callable[[], disk.DiskSpace | None] = lambda: None
+    disk_space: Callable[[], disk.DiskSpace | None]
     """Returns this manager's disk space, or None if it is unknown."""
-    hint: Callable[[types.Task], str] = lambda task: ""
+    hint: Callable[[types.Task], str]
     """Returns the node's diagnosis of why a running task may not respond, or an empty string."""
-    key_exchange: Callable[[], str] = lambda: ""
+    key_exchange: Callable[[], str]
     """Returns the TLS key exchange group that this manager's Raft transport prefers."""
-    awaited: Callable[[types.Network], list[types.AwaitedNode]] = lambda network: []
+    awaited: Callable[[types.Network], list[types.AwaitedNode]]
     """Returns the nodes that a network's encryption waits for."""
-    has_reported: Callable[[str], bool] = lambda node_id: True
+    has_reported: Callable[[str], bool]
     """Reports whether a worker is connected and has reported its tasks."""
-    may_have: Callable[[types.Node, types.Network], bool] = lambda node, network: True
+    may_have: Callable[[types.Node, types.Network], bool]
     """Reports whether a worker may have a network on which it has no endpoint."""
 
 

@@ -79,7 +79,7 @@ class Liveness:
     evidence that this host is cut off.
     """
 
-    def __init__(self, uplink: Uplink | None = None) -> None:
+    def __init__(self, uplink: Uplink) -> None:
         self._uplink = uplink
         self._changes: Changes = unknown_changes
         self._has_read = False
@@ -141,7 +141,7 @@ class Liveness:
 
         With its link up, that takes two workers that fell silent together: one alone has more likely failed.
         """
-        if self._uplink is None or not (remote := self._last_remote(now)):
+        if not (remote := self._last_remote(now)):
             return None
         quiet_s, last = _OUTAGE_BEATS * self._timeout.period_s, remote[0][0]
         if now < last + quiet_s:
@@ -261,7 +261,7 @@ class Liveness:
             self._unknown.add(node_id)
             if absence_of(node) == types.ABSENCE_EXCUSED:
                 self._excused[node_id] = node.stand_in_node_id
-        if self._uplink is not None and self._uplink.is_local(node):
+        if self._uplink.is_local(node):
             self._local.add(node_id)
 
     def _mark_down(

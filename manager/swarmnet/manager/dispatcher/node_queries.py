@@ -28,7 +28,7 @@ class NodeQueries:
     """
 
     def __init__(
-        self, sessions: Mapping[str, WorkerSession], flush: Callable[[str], Awaitable[None]] | None = None
+        self, sessions: Mapping[str, WorkerSession], flush: Callable[[str], Awaitable[None]]
     ) -> None:
         self._flush = flush
         self._sessions = sessions
@@ -62,7 +62,7 @@ class NodeQueries:
         self._waiting[key] = asyncio.Queue(_UNREAD_ANSWERS)
         try:
             async with asyncio.timeout(NODE_QUERY_TIMEOUT_S):
-                if self._flush is not None and asked.HasField("applied"):
+                if asked.HasField("applied"):
                     await self._flush(node_id)
                 session.ask(asked)
                 answer = await self._waiting[key].get()

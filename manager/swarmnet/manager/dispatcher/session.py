@@ -48,7 +48,7 @@ class WorkerSession:
     worker's public key for this session; an invalid one raises InvalidArgument. `deltas` is as in Hello.
     """
 
-    def __init__(self, node_id: str, key_offer: bytes, *, deltas: bool = False) -> None:
+    def __init__(self, node_id: str, key_offer: bytes, *, deltas: bool) -> None:
         self.node_id = node_id
         self._deltas = deltas
         self.put_back = 0

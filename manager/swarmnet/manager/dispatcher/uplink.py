@@ -42,7 +42,7 @@ class HostUplink:
     """The uplink of the manager `node_id`, which advertises the IP address `address`."""
 
     def __init__(
-        self, node_id: str, address: str, hears_managers: Callable[[], bool], *, recovered: bool = False
+        self, node_id: str, address: str, hears_managers: Callable[[], bool], *, recovered: bool
     ) -> None:
         self.recovered = recovered
         self._node_id, self._address, self._hears_managers = node_id, address, hears_managers

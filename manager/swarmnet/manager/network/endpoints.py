@@ -41,8 +41,8 @@ def create_endpoint(
     network_id: str,
     owner: types.EndpointOwner,
     *,
-    names: Sequence[str] = (),
-    claimed: types.Attachment | None = None,
+    names: Sequence[str],
+    claimed: types.Attachment | None,
 ) -> None:
     """Store a signed endpoint with a free or `claimed` address. This entitles the node to the network's keys.
 

@@ -129,7 +129,7 @@ class Pacer:
         self,
         thread: RaftThread,
         step: Callable[[], float | None],
-        on_stall: Callable[[float], None] = lambda _: None,
+        on_stall: Callable[[float], None],
     ) -> None:
         """`on_stall` is called with the delay in seconds before a step that runs much too late."""
         self._thread = thread

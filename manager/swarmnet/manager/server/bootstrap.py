@@ -185,7 +185,7 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
     """
 
     def __init__(
-        self, store: Store, issuer: Issuer, node_id: str, members: Callable[[], Iterable[str]] = tuple
+        self, store: Store, issuer: Issuer, node_id: str, members: Callable[[], Iterable[str]]
     ) -> None:
         self._members = members
         self._store = store

@@ -113,7 +113,7 @@ class Gateway(grpc.GenericRpcHandler):
     """Serves the leader's services locally if this manager leads, and otherwise forwards the calls."""
 
     def __init__(
-        self, swarm: Callable[[], Swarm], services: frozenset[str], anywhere: frozenset[str] = frozenset()
+        self, swarm: Callable[[], Swarm], services: frozenset[str], anywhere: frozenset[str]
     ) -> None:
         """`anywhere` holds the paths of the rpcs that every manager serves locally."""
         self._swarm = swarm

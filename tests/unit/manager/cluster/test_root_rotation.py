@@ -340,7 +340,7 @@ async def test_update_without_a_setting_is_refused() -> None:
 
 def reporter(made: Store, node_id: str, role: CallerRole = CallerRole.WORKER) -> CertificateService:
     set_caller(Caller(node_id, role))
-    return CertificateService(made, Issuer(made, list), node_id="")
+    return CertificateService(made, Issuer(made, list), node_id="", members=tuple)
 
 
 def report_of(made: Store, node_id: str) -> ca_pb2.ReportCertificateRequest:

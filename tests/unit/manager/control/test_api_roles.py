@@ -243,7 +243,9 @@ def authority(**fields: Any) -> tuple[Store, CertificateService]:
         "cluster",
         lambda each: setattr(each, "root_key_pem", ROOT.key_pem.reveal()),
     )
-    return store, CertificateService(store, Issuer(store, lambda: ["192.0.2.11:2377"]), node_id="")
+    return store, CertificateService(
+        store, Issuer(store, lambda: ["192.0.2.11:2377"]), node_id="", members=tuple
+    )
 
 
 async def renewed(service: CertificateService, caller: CallerRole, **fields: Any) -> Subject:

@@ -57,7 +57,7 @@ class Swarm:
         )
         local.edit(self.store.state, store.ClusterSecrets, "cluster", lambda s: s.MergeFrom(secret))
         self.api = make_api(self.store, FakeManagers(), answered)
-        self.authority = CertificateService(self.store, Issuer(self.store, list), HERE)
+        self.authority = CertificateService(self.store, Issuer(self.store, list), HERE, members=tuple)
 
     async def issue(self, caller: Caller, **fields: Any) -> x509.Certificate:
         set_caller(caller)

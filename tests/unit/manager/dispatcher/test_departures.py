@@ -1,6 +1,7 @@
 """Failure detection of workers that have announced a restart or their host's shutdown."""
 
 import pytest
+from tests.permissive import SoundUplink
 from tests.unit import local_raft as local
 from tests.unit.core.network.test_nat_causes import CLOUD, GOSSIP, advice
 from tests.unit.manager.dispatcher.test_dispatcher_liveness import READY, beating, in_state, replay, swarm
@@ -23,7 +24,7 @@ def announce(state, departure, *node_ids):
 def test_restarting_worker_is_down_only_after_a_longer_timeout(beats, period_s, limit_s):
     state = swarm(2, period_s=period_s)
     announce(state, RESTART, W2)
-    assert replay(state, Liveness(), beating(OWN, 0, 300) + beats, 300) == {W2: limit_s}
+    assert replay(state, Liveness(SoundUplink()), beating(OWN, 0, 300) + beats, 300) == {W2: limit_s}
 
 
 def test_restart_delays_no_other_workers_timeout():
@@ -36,7 +37,7 @@ def test_restart_delays_no_other_workers_timeout():
 def test_workers_that_restart_together_stay_ready():
     state = swarm(3)
     announce(state, RESTART, OWN, W2, W3)
-    replay(state, Liveness(), [(0, OWN), (0, W2), (0, W3)], 100)
+    replay(state, Liveness(SoundUplink()), [(0, OWN), (0, W2), (0, W3)], 100)
     assert in_state(state, READY) == {OWN, W2, W3}
 
 

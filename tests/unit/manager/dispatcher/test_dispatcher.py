@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 
 import pytest
+from tests.permissive import SoundUplink
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import MANAGERS, Bench, assigned, new_worker, running
 from tests.unit.obedient_worker import LOCAL_PEER, ObedientWorker
@@ -287,7 +288,7 @@ def test_node_that_reconnects_while_being_marked_unknown_ends_up_ready() -> None
     later.
     """
     hello = dispatcher.Hello(hostname="w1", gossip_address="192.0.2.1:7946", data_path_address="192.0.2.1")
-    state, liveness = new_state(), Liveness()
+    state, liveness = new_state(), Liveness(SoundUplink())
     local.fill(state, new_worker("w1", 1))
     _commit(state, lambda transaction: register(transaction, "node-w1", hello))
     _commit(state, lambda transaction: liveness.plan(transaction, 0.0))

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from itertools import count
 
 import pytest
+from tests.permissive import SoundUplink
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -68,7 +69,7 @@ def replay(
 @pytest.mark.parametrize(("before_s", "after_s"), [(60, 5), (20, 5), (10, 1)])
 def test_shorter_heartbeat_period_is_not_retroactive(before_s: float, after_s: float) -> None:
     """All workers keep to the old period until they learn of the new one, up to one old period later."""
-    state, liveness = swarm(100, period_s=before_s), Liveness()
+    state, liveness = swarm(100, period_s=before_s), Liveness(SoundUplink())
     last_heartbeat = {f"node-w{n}": before_s * n / 100 for n in range(1, 101)}
     replay(state, liveness, ((at, node_id) for node_id, at in last_heartbeat.items()), before_s)
     set_period(state, after_s)
@@ -84,7 +85,7 @@ def test_shorter_heartbeat_period_is_not_retroactive(before_s: float, after_s: f
 def test_dead_workers_time_out_by_the_shorter_period() -> None:
     """A dead worker gets one old period plus the new timeout; one that dies later gets only the
     new timeout."""
-    state, liveness = swarm(2, period_s=60), Liveness()
+    state, liveness = swarm(2, period_s=60), Liveness(SoundUplink())
     talking = [(float(at), "node-w2") for at in range(10, 101, 5)]
     replay(state, liveness, [(0.0, "node-w1"), (0.0, "node-w2")], 10.0)
     set_period(state, 5)
@@ -103,7 +104,7 @@ def test_dead_workers_time_out_by_the_shorter_period() -> None:
 
 
 def test_alternating_heartbeat_period_marks_no_live_worker_down() -> None:
-    state, liveness = swarm(1), Liveness()
+    state, liveness = swarm(1), Liveness(SoundUplink())
     liveness.record_contact("node-w1", 0.0)
     for now, period_s in ((1.0, 60), (2.0, 5), (3.0, 60), (4.0, 1)):
         local.settle(state, liveness.plan, now=now - 0.5)
@@ -113,7 +114,7 @@ def test_alternating_heartbeat_period_marks_no_live_worker_down() -> None:
 
 
 def test_new_leader_gives_workers_time_to_find_it() -> None:
-    state, liveness = swarm(3), Liveness()
+    state, liveness = swarm(3), Liveness(SoundUplink())
     liveness.record_contact("node-w1", 99.0)
     liveness.begin()
     assert local.settle(state, liveness.plan, now=100.0) == 100 + PERIOD_S
@@ -138,7 +139,7 @@ def test_workers_that_die_together_are_marked_down_in_batches(workers: int, imag
     described = types.NodeCapabilities(
         images=[f"registry.example.com/team/app-{n}:1.0.0" for n in range(images)]
     )
-    state, liveness = swarm(workers, capabilities=described), Liveness()
+    state, liveness = swarm(workers, capabilities=described), Liveness(SoundUplink())
     local.settle(state, liveness.plan, now=0.0)
     before = state.index
     for now in (PERIOD_S, FIRST_S):
@@ -150,7 +151,7 @@ def test_workers_that_die_together_are_marked_down_in_batches(workers: int, imag
 @pytest.mark.parametrize("per_second", [100.0, 20.0, 8.0])
 def test_reconnect_storm_marks_no_queued_worker_down(per_second: float) -> None:
     """360 workers reconnect as fast as the leader accepts them. 40 others are dead, and time out."""
-    state, liveness = swarm(400), Liveness()
+    state, liveness = swarm(400), Liveness(SoundUplink())
     alive = [f"node-w{n}" for n in range(41, 401)]
     back = [(0.2 + n / per_second, node_id) for n, node_id in enumerate(alive)]
     last = back[-1][0]
@@ -164,7 +165,7 @@ def test_reconnect_storm_marks_no_queued_worker_down(per_second: float) -> None:
 
 
 def test_endless_reconnect_storm_delays_timeouts_only_by_a_bound() -> None:
-    state, liveness = swarm(100), Liveness()
+    state, liveness = swarm(100), Liveness(SoundUplink())
     numbers = count(1)
     flapping = [(at / 2, f"node-w{2 + next(numbers) % 98}") for at in range(200)]
     down = replay(state, liveness, flapping, 100.0)
@@ -172,7 +173,7 @@ def test_endless_reconnect_storm_delays_timeouts_only_by_a_bound() -> None:
 
 
 def test_few_flapping_workers_delay_no_timeout() -> None:
-    state, liveness = swarm(20), Liveness()
+    state, liveness = swarm(20), Liveness(SoundUplink())
     steady = [(at + n / 100, f"node-w{n}") for at in range(0, 40, 4) for n in range(STORM_RECONNECTS + 1, 21)]
     restless = [(at + 0.5, f"node-w{n}") for at in (0, 12, 24, 36) for n in range(2, STORM_RECONNECTS)]
     down = replay(state, liveness, steady + restless, 40.0)
@@ -180,7 +181,7 @@ def test_few_flapping_workers_delay_no_timeout() -> None:
 
 
 def test_node_does_not_time_out_while_its_message_is_processed() -> None:
-    state, liveness = swarm(1), Liveness()
+    state, liveness = swarm(1), Liveness(SoundUplink())
     liveness.record_contact("node-w1", 0.0)
     with liveness.processing("node-w1"):
         due = local.settle(state, liveness.plan, now=20.0)
@@ -200,7 +201,7 @@ def strand(state: State, limit_s: float) -> None:
 
 def test_stranded_workers_get_the_reconnect_limit() -> None:
     """The limit also applies under the next leader. After reconnecting, a worker has the normal timeout."""
-    state, liveness = swarm(3), Liveness()
+    state, liveness = swarm(3), Liveness(SoundUplink())
     strand(state, 600)
     for now in (0.0, PERIOD_S, FIRST_S + 1):
         local.settle(state, liveness.plan, now=now)
@@ -223,7 +224,7 @@ def test_stranded_workers_get_the_reconnect_limit() -> None:
 
 
 def test_shorter_reconnect_limit_counts_from_the_change() -> None:
-    state, liveness = swarm(2), Liveness()
+    state, liveness = swarm(2), Liveness(SoundUplink())
     strand(state, 3600)
     for now in (0.0, PERIOD_S, 1800.0):
         local.settle(state, liveness.plan, now=now)
@@ -235,7 +236,7 @@ def test_shorter_reconnect_limit_counts_from_the_change() -> None:
 
 
 def test_workers_that_reconnect_promptly_are_not_stranded() -> None:
-    state, liveness = swarm(2), Liveness()
+    state, liveness = swarm(2), Liveness(SoundUplink())
     strand(state, 600)
     local.settle(state, liveness.plan, now=0.0)
     liveness.record_contact("node-w1", 1.0)
@@ -247,7 +248,7 @@ def test_workers_that_reconnect_promptly_are_not_stranded() -> None:
 
 
 def test_worker_confirmed_after_a_restore_gets_the_reconnect_limit() -> None:
-    state, liveness = swarm(1, unconfirmed=True, stranded=True), Liveness()
+    state, liveness = swarm(1, unconfirmed=True, stranded=True), Liveness(SoundUplink())
     strand(state, 600)
     for now in (0.0, FIRST_S, 100.0):
         local.settle(state, liveness.plan, now=now)
@@ -267,7 +268,9 @@ def test_outage_of_the_leaders_link_marks_only_dead_workers_down(back: int) -> N
     state, end = swarm(3), back + 40
     beats = beating("node-w1", 4, 14) + beating("node-w2", 0, 10) + beating("node-w3", 2, 12)
     beats += beating("node-w1", back, end) + beating("node-w2", back + 6, end)
-    assert replay(state, Liveness(), beats, end) == {"node-w3": pytest.approx(back + 15, abs=0.5)}
+    assert replay(state, Liveness(SoundUplink()), beats, end) == {
+        "node-w3": pytest.approx(back + 15, abs=0.5)
+    }
     assert in_state(state, READY) == {"node-w1", "node-w2"}
 
 
@@ -276,20 +279,20 @@ def test_workers_that_all_fall_silent_are_unknown_for_five_minutes(
     until: int, wanted: types.NodeState.ValueType
 ) -> None:
     state = swarm(2)
-    replay(state, Liveness(), [(1.0, "node-w1"), (2.0, "node-w2")], until)
+    replay(state, Liveness(SoundUplink()), [(1.0, "node-w1"), (2.0, "node-w2")], until)
     assert in_state(state, wanted) == {"node-w1", "node-w2"}
 
 
 @pytest.mark.parametrize(("every", "latest"), [(5, 16), (8, 26), (14, 32)])
 def test_surviving_worker_cannot_keep_dead_ones_up(every: int, latest: int) -> None:
     beats = [(1.0, "node-w1"), (1.0, "node-w2"), *beating("node-w3", 2, 60, every)]
-    down = replay(swarm(3), Liveness(), beats, 60)
+    down = replay(swarm(3), Liveness(SoundUplink()), beats, 60)
     assert down.keys() == {"node-w1", "node-w2"}
     assert max(down.values()) <= latest
 
 
 def test_shorter_heartbeat_period_is_not_mistaken_for_an_outage() -> None:
-    state, liveness = swarm(2), Liveness()
+    state, liveness = swarm(2), Liveness(SoundUplink())
     replay(state, liveness, [(0.0, "node-w1"), (0.0, "node-w2")], 0.0)
     set_period(state, 1)
     assert replay(state, liveness, beating("node-w2", 5, 30, 1), 30) == {"node-w1": PERIOD_S + 3}

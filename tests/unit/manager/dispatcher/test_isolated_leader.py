@@ -167,7 +167,7 @@ def test_own_worker_stands_in_unless_the_fault_is_known_to_be_the_leaders(link, 
 
 
 def test_worker_is_local_by_the_managers_report_or_by_its_address():
-    uplink = HostUplink("m1", "192.0.2.1", lambda: False)
+    uplink = HostUplink("m1", "192.0.2.1", lambda: False, recovered=False)
     nodes = (
         local.node("a", 2, host_manager_id="m1"),
         local.node("b", 1),
@@ -177,13 +177,16 @@ def test_worker_is_local_by_the_managers_report_or_by_its_address():
 
 
 def test_other_managers_prove_that_the_link_works():
-    links = [HostUplink("m1", "127.0.0.1", lambda heard=heard: heard).check([]) for heard in (True, False)]
+    links = [
+        HostUplink("m1", "127.0.0.1", lambda heard=heard: heard, recovered=False).check([])
+        for heard in (True, False)
+    ]
     assert links == [Link.WORKS, Link.UNKNOWN]
 
 
 async def test_only_a_refused_probe_proves_that_the_link_works(monkeypatch):
     monkeypatch.setattr("swarmnet.manager.dispatcher.uplink._PROBE_PERIOD_S", 0.1)
-    uplink, probed = HostUplink("m1", "127.0.0.1", lambda: False), asyncio.Queue()
+    uplink, probed = HostUplink("m1", "127.0.0.1", lambda: False, recovered=False), asyncio.Queue()
     running = asyncio.create_task(uplink.run())
     with socket.socket() as stopped:
         stopped.bind(("127.0.0.1", 0))
@@ -209,7 +212,7 @@ def ip(*commands):
 
 ip("link add eth0 type veth peer name switch", "link set eth0 up", "link set switch up", "link set lo up")
 ip("address add 192.0.2.1/24 dev eth0", "route add default via 192.0.2.254")
-uplink = HostUplink("m1", sys.argv[1], lambda: False)
+uplink = HostUplink("m1", sys.argv[1], lambda: False, recovered=False)
 for change, link in (
     ("", Link.UNKNOWN),
     ("link set switch down", Link.DOWN),

@@ -7,6 +7,7 @@ from collections import Counter
 from unittest.mock import Mock
 
 import pytest
+from tests.permissive import skip
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.images_pb2 import NodeImages
@@ -20,7 +21,7 @@ class Swarm:
     """Workers that answer immediately. `asked` counts the questions of each event loop iteration."""
 
     def __init__(self) -> None:
-        self.queries = NodeQueries({each: Worker(self, each) for each in NODES})
+        self.queries = NodeQueries({each: Worker(self, each) for each in NODES}, flush=skip)
         self.asked: Counter[int] = Counter()
         self.turn = 0
         self.begun = asyncio.Event()
@@ -71,7 +72,7 @@ def test_disk_work_is_awaited_while_the_worker_is_alive(monkeypatch, alive_s, er
     async def prune() -> dispatcher.Answer:
         clock = asyncio.get_running_loop().time = Mock(return_value=0.0)
         worker = stream.Outgoing(Mock(), lambda each: node_queries.answer(each, None, handlers)).queries
-        manager = NodeQueries({"w1": worker})
+        manager = NodeQueries({"w1": worker}, flush=skip)
         asking = asyncio.create_task(manager.ask(["w1"], dispatcher.Question(images={}, is_disk_work=True)))
         while not asking.done():
             assert clock() < alive_s + 10

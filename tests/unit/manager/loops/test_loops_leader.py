@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable
 
 import pytest
 from structlog.testing import capture_logs
-from tests.permissive import ignore
+from tests.permissive import SoundUplink, ignore
 from tests.timeouts import NEVER_S, TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
@@ -20,6 +21,7 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
 from swarmnet.manager.cluster.role_manager import RoleManager
+from swarmnet.manager.cluster.root_rotation import Callers
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.leader import Leader, keep_running
 from swarmnet.manager.loops import loop as loop_module
@@ -224,10 +226,18 @@ class Swarm:
     def __init__(self) -> None:
         self.store, self.raft = make_store()
         self.now = local.NOW
-        self.service = DispatcherService(self.store, lambda: (), refused=ignore)
+        self.service = DispatcherService(
+            self.store, lambda: (), refused=ignore, monotonic=time.monotonic, uplink=SoundUplink()
+        )
         roles = RoleManager(self.store, NoManagers(), "node-m1")
         self.leader = Leader(
-            self.store, self.service, roles, VersionMonitor(lambda _: None), lambda: self.now
+            self.store,
+            self.service,
+            roles,
+            VersionMonitor(lambda _: None),
+            lambda: self.now,
+            callers=Callers(tuple),
+            managers=NoManagers(),
         )
         nodes = [
             types.Node(meta=types.Meta(id=f"node-w{n}"), role=types.ROLE_WORKER, index=n) for n in (1, 2, 3)

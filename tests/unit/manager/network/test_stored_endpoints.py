@@ -37,7 +37,9 @@ def enable(state: State) -> None:
 
 def connect(node: str) -> Callable[[Transaction], None]:
     owner = types.EndpointOwner(kind="test")
-    return lambda transaction: create_endpoint(transaction, f"on-{node}", f"node-{node}", NET, owner)
+    return lambda transaction: create_endpoint(
+        transaction, f"on-{node}", f"node-{node}", NET, owner, names=(), claimed=None
+    )
 
 
 @pytest.fixture

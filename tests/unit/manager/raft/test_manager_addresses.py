@@ -25,7 +25,7 @@ def at(host: str, node_id: str = X) -> Member:
 
 
 def test_announced_address_wins_over_state_and_log() -> None:
-    known, logged = KnownAddresses(at("me", ME)), at("log")
+    known, logged = KnownAddresses(at("me", ME), reported=()), at("log")
     assert (known.best(logged), known.others(logged)) == (logged, ())
     known.set_from_state({X: "state:2377"})
     assert (known.best(logged), known.others(logged)) == (at("state"), (logged,))
@@ -38,7 +38,7 @@ def test_announced_address_wins_over_state_and_log() -> None:
 
 
 def test_reported_addresses_are_limited() -> None:
-    known, logged = KnownAddresses(at("me", ME)), at("log")
+    known, logged = KnownAddresses(at("me", ME), reported=()), at("log")
     known.add_reported(at(f"host{number}") for number in range(3 * MAX_REPORTED))
     known.add_reported([at("h" * 1000)])
     newest_first = (at(f"host{3 * MAX_REPORTED - 1 - number}") for number in range(MAX_REPORTED))

@@ -309,7 +309,7 @@ async def test_many_waiting_calls_poll_for_a_leader_less_often(
         await all_wait.wait()
 
     monkeypatch.setattr(forward, "asyncio", SimpleNamespace(sleep=sleep))
-    gateway = forward.Gateway(MadeUpSwarm, frozenset())
+    gateway = forward.Gateway(MadeUpSwarm, frozenset(), anywhere=frozenset())
     await asyncio.gather(*(gateway._pause() for _ in range(1000)))
     await gateway._pause()
     assert (pauses[0], pauses[999], pauses[1000]) == (0.02, 0.5, 0.02)

@@ -10,8 +10,6 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit.control_api import (
     NO_CONTEXT,
     FakeManagers,
-    fail_exec,
-    fail_queries,
     make_api,
     make_swarm,
     named,
@@ -27,8 +25,6 @@ from swarmnet.core.errors import (
     SwarmScoped,
     Unauthenticated,
 )
-from swarmnet.manager.control.context import ControlContext
-from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.server.refusals import MAX_DISTINCT_REFUSALS, Refusals
 
@@ -123,17 +119,7 @@ async def test_another_manager_can_record_only_bounded_refusals() -> None:
 
 async def test_a_refused_attachment_names_the_network(recorder: Recorder) -> None:
     set_caller(Caller("node-w1", CallerRole.CLIENT))
-    here = ControlContext(
-        "m",
-        "m:2378",
-        make_swarm(),
-        FakeManagers(),
-        lambda _: (),
-        fail_queries,
-        fail_exec,
-        recorder.refusals.note_attachment,
-    )
-    api = Control(here)
+    api = make_api(make_swarm(), FakeManagers(), refused=recorder.refusals.note_attachment)
     with pytest.raises(SwarmScoped):
         await named("AttachNetwork", "front")(api)
     (event,) = await recorder.next()

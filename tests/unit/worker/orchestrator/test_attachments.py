@@ -67,6 +67,7 @@ class Scene:
             self._wait_until_unused,
             send_signal=self._send_signal,
             keep_log=nullcontext,
+            look_up=None,
         )
         self.folder = taskdir.directory(folder, TASK).path
         self.folder.mkdir(parents=True)

@@ -297,7 +297,7 @@ class SaCache:
     `pause` is called after every few derivations.
     """
 
-    def __init__(self, pause: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, pause: Callable[[], None]) -> None:
         self._pause = pause
         self._ends: object = None
         self._by_epoch: dict[int, tuple[object, _Pairs]] = {}

@@ -35,7 +35,7 @@ class PolicyTable:
     The first update replaces whatever the table holds. `set_names` are the sets that it has then.
     """
 
-    def __init__(self, set_names: Iterable[str] = ()) -> None:
+    def __init__(self, set_names: Iterable[str]) -> None:
         self.rules = Rules()
         self._shapes = Counter[Key]()
         """The number of keys of each `_shape`."""

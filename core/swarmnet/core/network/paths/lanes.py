@@ -33,7 +33,7 @@ class Lanes:
     `obstacle` is why the lanes are not all `used`: the name of an Offer, "blocked", or "" if none is known.
     """
 
-    def __init__(self, offer: Offer = Offer.READY) -> None:
+    def __init__(self, offer: Offer) -> None:
         self.offer = offer
         self.count = self.used = 0
         self.obstacle = ""

@@ -37,7 +37,7 @@ class KnownAddresses:
     try. A `logged` argument is a member as the log has it, with its addresses at the time it joined.
     """
 
-    def __init__(self, me: Member, reported: Iterable[Member] = ()) -> None:
+    def __init__(self, me: Member, reported: Iterable[Member]) -> None:
         self._me = me
         self._announced: dict[str, Member] = {me.node_id: me}
         self._in_state: dict[str, str] = {}

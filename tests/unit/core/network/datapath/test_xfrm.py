@@ -5,6 +5,7 @@ from hashlib import sha256
 from unittest.mock import Mock
 
 import pytest
+from tests.permissive import ignore
 from tests.unit.datapath_cases import SELF, desired, network, peer
 
 from swarmnet.core.network.datapath import xfrm
@@ -42,7 +43,7 @@ def test_only_lanes_that_reach_the_peer_take_precedence_over_its_policy():
 
 
 def test_each_direction_transport_and_lane_has_its_own_key_and_spi():
-    sas = SaCache().of(HOST, with_peer((8, 9), fallback=Fallback.READY))
+    sas = SaCache(pause=ignore).of(HOST, with_peer((8, 9), fallback=Fallback.READY))
     assert len({sa.spi for sa in sas}) == len({sa.key.reveal() for sa in sas}) == len(sas) == 8
     assert {(sa.scope, sa.epoch) for sa in sas} == {(NET.id, 1)}
     assert [sa.id for sa in sas[:2]] == [
@@ -55,7 +56,9 @@ def test_each_direction_transport_and_lane_has_its_own_key_and_spi():
 def test_esp_in_udp_follows_the_peers_ports_except_in_lanes(own, peers):
     net = with_peer((8,), encap=peers, fallback=Fallback.READY, seen_port=11, target_port=12)
     native = [] if own or peers else [(None, False, 0)] * 2
-    found = [(sa.lane, sa.encap, sa.peer_port) for sa in SaCache().of(replace(HOST, encap=own), net)]
+    found = [
+        (sa.lane, sa.encap, sa.peer_port) for sa in SaCache(pause=ignore).of(replace(HOST, encap=own), net)
+    ]
     assert found == [*native, (None, True, 11), (None, True, 12), (0, True, 0), (0, True, 0)]
 
 
@@ -77,7 +80,7 @@ def test_keys_depend_on_the_shortest_lived_pair_keys_of_both_nodes(missing, sour
     )
     host = replace(HOST, pair_key=None if missing == "own boot key" else OWN_BOOT)
     net = with_peer(pair_key=b"" if missing == "peer's boot key" else PEER_BOOT.public)
-    inbound, outbound = SaCache().of(host, replace(net, epochs=epochs(NET.id, [epoch])))
+    inbound, outbound = SaCache(pause=ignore).of(host, replace(net, epochs=epochs(NET.id, [epoch])))
     assert (inbound.key, inbound.key_source) == (esp_key(epoch.secret, PEER.node_id, SELF, secret), source)
     assert (outbound.key, outbound.key_source) == (esp_key(epoch.secret, SELF, PEER.node_id, secret), source)
 

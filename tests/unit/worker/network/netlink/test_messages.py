@@ -174,9 +174,9 @@ def test_attributes_round_trip_and_truncation_is_rejected() -> None:
 
 
 def test_missing_is_true_only_for_not_found_errors() -> None:
-    assert NetlinkError(3).missing
-    assert NetlinkError(2).missing
-    assert not NetlinkError(17).missing
+    assert NetlinkError(3, text="").missing
+    assert NetlinkError(2, text="").missing
+    assert not NetlinkError(17, text="").missing
     assert str(NetlinkError(22, "Invalid key length")) == "[Errno 22] Invalid key length"
 
 

@@ -15,7 +15,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.worker.orchestrator import executors
 from swarmnet.worker.orchestrator.executors import Executors
-from swarmnet.worker.orchestrator.images.images import ImageStore
+from swarmnet.worker.orchestrator.images.images import HOST_IMAGE, ImageStore
 from swarmnet.worker.orchestrator.process.launch_fields import Volumes, spec_fields
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
@@ -66,13 +66,17 @@ async def test_service_overrides_parts_of_the_images_health_check(bench: Bench, 
     image = await own.prepare("web", "another")
     override = types.HealthCheck(retries=7)
     override.timeout.FromMilliseconds(2500)
-    fields = spec_fields(types.ServiceSpec(health=override), (), Volumes(mini, mini), health=image.health)
+    fields = spec_fields(
+        types.ServiceSpec(health=override), (), Volumes(mini, mini, HOST_IMAGE), health=image.health
+    )
     assert [value for name, value in fields if name == "check"] == ["sh", "-c", "echo ill; exit 1"]
     assert [value for name, value in fields if name == "check_times_s"] == ["0.1", "2.5", "0.0", "5.0"]
     assert ("check_retries", "7") in fields
     off = types.ServiceSpec(health=types.HealthCheck(test=["NONE"]))
     assert not [
-        name for name, _ in spec_fields(off, (), Volumes(mini, mini), health=image.health) if "check" in name
+        name
+        for name, _ in spec_fields(off, (), Volumes(mini, mini, HOST_IMAGE), health=image.health)
+        if "check" in name
     ]
 
 

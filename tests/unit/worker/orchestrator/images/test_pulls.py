@@ -21,7 +21,7 @@ from tests.unit.worker.orchestrator.images.test_image_store import tmp_path
 from swarmnet.api.v1.types_pb2 import RegistryAuth
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import settings
-from swarmnet.host.registry.client import Repository
+from swarmnet.host.registry.client import _PULL, Repository
 from swarmnet.worker.orchestrator.images import pulling
 from swarmnet.worker.orchestrator.images.images import ImageStore
 
@@ -98,7 +98,7 @@ async def test_corrupt_layer_leaves_nothing_in_the_store(app: Storage, store: Im
 
 @pytest.mark.usefixtures("mirror")
 def test_wrong_manifests_and_sizes_are_refused(app: Storage) -> None:
-    repository, digest = Repository("app:1", {}), app.image(LAYER)["digest"]
+    repository, digest = Repository("app:1", {}, _PULL), app.image(LAYER)["digest"]
     app.path(digest).write_bytes(app.path(app.image()["digest"]).read_bytes())
     with pytest.raises(ValueError, match="does not match its digest"):
         repository.manifest(digest)
@@ -118,9 +118,9 @@ async def test_private_registry_needs_its_ca_and_a_password(
             await store.prepare(image, "task", login)
         trust(address, tls, tmp_path, monkeypatch)
         with pytest.raises(ValueError, match="it needs --with-registry-auth"):
-            Repository(image, {}).manifest("1")
+            Repository(image, {}, _PULL).manifest("1")
         with pytest.raises(ValueError, match="the credentials are wrong"):
-            Repository(image, {**LOGIN, "password": "wrong"}).manifest("1")
+            Repository(image, {**LOGIN, "password": "wrong"}, _PULL).manifest("1")
         assert ((await store.prepare(image, "task", login)).root / "version").read_text() == "1"
 
 
@@ -172,13 +172,13 @@ def test_token_is_requested_once_and_never_without_tls(
     with serving(tmp_path, tls=tls, auth=auth) as address:
         trust(address, tls, tmp_path, monkeypatch)
         for credentials in ({}, LOGIN, {"identity_token": "saved"}):
-            repository = Repository(f"{address}/library/app", credentials)
+            repository = Repository(f"{address}/library/app", credentials, _PULL)
             repository.manifest("1")
             repository.download(digest_of(LAYER), len(LAYER), blob := io.BytesIO())
             assert blob.getvalue() == LAYER
         monkeypatch.setattr(settings, "allows_http", lambda _: False)  # as for a remote registry
         with pytest.raises(ValueError, match="without TLS"):
-            Repository(f"{address}/library/app", LOGIN).manifest("1")
+            Repository(f"{address}/library/app", LOGIN, _PULL).manifest("1")
     anonymous, password, refresh = received
     assert (anonymous, password) == ("", f"Basic {b64encode(b'me:correct horse').decode()}")
     assert "refresh_token=saved" in refresh
@@ -202,7 +202,7 @@ async def test_download_and_its_name_in_the_store_are_synced(store, tmp_path, mo
     power = Power(tmp_path, monkeypatch)
     monkeypatch.setattr(pulling, "syncfs", power.sync_all)
     monkeypatch.setattr(pulling, "say", lambda _: None)
-    pulling.Download(Repository("app:1", {}), tmp_path / "download/layout").run()
+    pulling.Download(Repository("app:1", {}, _PULL), tmp_path / "download/layout").run()
     assert power.unsynced("download") == []
     await store.prepare("app:1", "task")
     (image,) = store.folder.glob("[!.]*")

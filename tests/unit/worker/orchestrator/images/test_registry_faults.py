@@ -23,7 +23,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.api.v1.types_pb2 import RegistryAuth
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import jobs, settings
-from swarmnet.host.registry.client import Repository
+from swarmnet.host.registry.client import _PULL, Repository
 from swarmnet.host.registry.failures import Temporary, retry_after
 from swarmnet.host.system import disk
 from swarmnet.worker.orchestrator.images import oci
@@ -83,7 +83,7 @@ class Registry:
         return [each.headers[name] for each in self.requests if part in each.path]
 
     def pull(self, layout: Path) -> None:
-        assert Download(Repository(self.image, {}), layout).run() == self.digest
+        assert Download(Repository(self.image, {}, _PULL), layout).run() == self.digest
         assert oci.blob_path(layout, digest_of(BIG)).read_bytes() == BIG
 
 
@@ -139,7 +139,7 @@ def test_download_resumes_as_long_as_it_advances(registry: Registry, tmp_path: P
 @pytest.mark.parametrize("reply", [None, Reply(200, body=BIG), Reply(416), Reply(206, body=b"elsewhere")])
 def test_download_starts_over_if_it_cannot_resume(registry: Registry, reply: Reply | None) -> None:
     registry.fault = lambda request: reply if request.headers["Range"] else None
-    Repository(registry.image, {}).download(digest_of(BIG), len(BIG), file := io.BytesIO(b"damaged"))
+    Repository(registry.image, {}, _PULL).download(digest_of(BIG), len(BIG), file := io.BytesIO(b"damaged"))
     assert file.getvalue() == BIG
 
 
@@ -172,7 +172,7 @@ async def test_layers_arrive_in_parallel_and_once_for_all_pulls(registry: Regist
 
 def test_short_retry_after_is_awaited(registry: Registry, pauses: list[float]) -> None:
     registry.fault = lambda _: None if pauses else Reply(429, {"Retry-After": "20"})
-    assert Repository(registry.image, {}).digest() == registry.digest
+    assert Repository(registry.image, {}, _PULL).digest() == registry.digest
     assert pauses == [pytest.approx(20.5, abs=0.2)]
     values = ("Tue, 01 Jan 2030 00:01:00 GMT", "soon", "-1", "nan", "1e99")
     now = {"Date": "Tue, 01 Jan 2030 00:00:00 GMT"}
@@ -204,7 +204,7 @@ def test_an_hour_of_restarts_makes_few_pulls() -> None:
 
 
 async def test_lookup_uses_head_and_finds_platforms(registry: Registry) -> None:
-    assert Repository(registry.image, {}).platforms(registry.digest) == [oci.this_platform()]
+    assert Repository(registry.image, {}, _PULL).platforms(registry.digest) == [oci.this_platform()]
     arm = registry.storage.image(architecture="arm64")
     attestation = arm | {"platform": {"os": "unknown", "architecture": "unknown"}}
     registry.digest = digest = registry.storage.index(arm, attestation)["digest"]
@@ -226,28 +226,28 @@ def test_redirect_is_followed_anonymously(
     second.require_token("second")
     challenge = first.fault
     first.fault = lambda each: challenge(each) or Reply(307, {"Location": f"//{second.address}{each.path}"})
-    assert Repository(first.image, credentials).digest() == first.digest
+    assert Repository(first.image, credentials, _PULL).digest() == first.digest
     assert second.headers("Authorization") == [None, None, "Bearer second"]
 
     second.requests.clear()
     second.override("", Reply(401, {"WWW-Authenticate": 'Basic realm="x"'}))
     with pytest.raises(ValueError, match="gets no credentials"):
-        Repository(first.image, credentials).digest()
+        Repository(first.image, credentials, _PULL).digest()
     first.override("/token", Reply(307, {"Location": f"//{second.address}/token"}))
     with pytest.raises(ValueError, match="the token server"):
-        Repository(first.image, credentials).digest()
+        Repository(first.image, credentials, _PULL).digest()
     assert set(second.headers("Authorization") + second.headers("Content-Length")) == {None}
 
 
 @pytest.mark.usefixtures("pauses")
 def test_token_is_renewed_and_its_server_is_blamed(registry: Registry) -> None:
-    repository = Repository(registry.image, {})
+    repository = Repository(registry.image, {}, _PULL)
     for token in ("old", "new"):
         registry.require_token(token)
         assert repository.digest() == registry.digest
     registry.override("/token", Reply(503, body=b"maintenance"))
     with pytest.raises(Temporary, match=r'the token server .* 503 \("maintenance"\)'):
-        Repository(registry.image, {}).digest()
+        Repository(registry.image, {}, _PULL).digest()
 
 
 @pytest.mark.parametrize(
@@ -263,7 +263,7 @@ def test_token_is_renewed_and_its_server_is_blamed(registry: Registry) -> None:
 def test_error_quotes_the_reason(registry: Registry, body: bytes, reason: str) -> None:
     registry.override("", Reply(412, body=body))
     with pytest.raises(ValueError, match="412") as raised:
-        Repository(registry.image, LOGIN).digest()
+        Repository(registry.image, LOGIN, _PULL).digest()
     assert str(raised.value).endswith(f'("{reason}")')
 
 
@@ -273,7 +273,7 @@ def test_mirrors_have_paths_and_fall_back(
     down, up = start(), start()
     down.override("", Reply(503))
     monkeypatch.setenv(settings.MIRROR, f"{down.address}, http://{up.address}/hub/")
-    repository = Repository("app:1", {})
+    repository = Repository("app:1", {}, _PULL)
     assert repository.manifest("1")[0] == repository.digest() == up.digest
     assert (len(down.requests), up.requests[0].path) == (1, "/v2/hub/library/app/manifests/1")
 
@@ -301,4 +301,4 @@ def test_plain_ca_is_accepted_and_client_certificate_is_not_redirected(
     monkeypatch.setattr(ssl, "create_default_context", as_python_3_13)
     monkeypatch.setenv(settings.CERTIFICATES, str(tmp_path))
     (tmp_path / first.address).symlink_to(tmp_path)
-    assert Repository(first.image, {}).digest() == first.digest
+    assert Repository(first.image, {}, _PULL).digest() == first.digest

@@ -50,7 +50,7 @@ _END_MS: Final = 2_000
 class Encapsulation:
     """The node's single ESP-in-UDP socket. `folder` holds the FIFO of the process that keeps it open."""
 
-    def __init__(self, folder: Path, *, offload: bool = False) -> None:
+    def __init__(self, folder: Path, *, offload: bool) -> None:
         self._gro = offload and [int(n) for n in re.findall(r"\d+", os.uname().release)] >= _GRO_SINCE
         self._folder = folder
         self._child = 0

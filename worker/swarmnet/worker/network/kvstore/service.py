@@ -49,7 +49,7 @@ class StoreModeService:
         keyring: Keyring,
         no_encryption_reason: str,
         *,
-        host_routes: Callable[[], list[str]] = list,
+        host_routes: Callable[[], list[str]],
     ) -> None:
         """Create the service. `no_encryption_reason` says why this host cannot encrypt; empty if it can."""
         self._registry, self._local, self._keyring = registry, endpoints, keyring

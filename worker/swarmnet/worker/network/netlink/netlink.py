@@ -57,7 +57,7 @@ _SAFE_SEND_BYTES: Final = 200_000
 class NetlinkError(OSError):
     """A request that the kernel rejected, with its errno and any extended message. Nothing changed."""
 
-    def __init__(self, errno: int, text: str = "") -> None:
+    def __init__(self, errno: int, text: str) -> None:
         super().__init__(errno, text or os.strerror(errno))
 
     @property

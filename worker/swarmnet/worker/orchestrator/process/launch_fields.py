@@ -112,7 +112,7 @@ def check_environment(texts: Iterable[object]) -> tuple[str, ...]:
 class Volumes:
     """The directories behind one task's volumes. Anonymous volumes are placed under `own`."""
 
-    def __init__(self, named: NamedVolumes, own: Path, image: Image = HOST_IMAGE) -> None:
+    def __init__(self, named: NamedVolumes, own: Path, image: Image) -> None:
         self._named, self._own, self._image = named, own, image
         self.folders: list[tuple[Path, merged.Entry]] = []
         """The volumes' directories, each with the image's directory that fills it if it is empty."""
