@@ -17,13 +17,15 @@ PINNED = f"--stateful {VOLUME}"
     ("options", "hosts", "barred", "silent", "expected"),
     [
         (PINNED, "m1 w1 w2", "w1", "", (2, 0)),
-        (PINNED, "m1 w1 w1", "w1", "", (1, 1)),
+        (PINNED, "m1 w1 w1", "w1", "", (1, 0)),
+        (PINNED, "m1 w1 w1", "m1 w1", "", (0, 2)),
+        (f"{PINNED} --update-parallelism=2", "m1 w1 w1", "m1 w1", "", (0, 1)),
         (PINNED, "m1 w1 w2", "w1 w2", "", (1, 1)),
         (PINNED, "w1 w2 w2", "w1", "w2", (0, 1)),
         (f"{PINNED} --update-parallelism=2", "m1 w1 w2", "w1", "w2", (1, 0)),
         (f"{PINNED} --update-parallelism=0", "w1 w1 w1", "w1", "", (0, 0)),
         ("--stateful", "m1 w1 w2", "w1 w2", "", (3, 0)),
-        (f"--stateful {ON_W1}", "w1 w1 w1", "w1", "", (0, 2)),
+        (f"--stateful {ON_W1}", "w1 w1 w1", "w1", "", (0, 0)),
         (ON_W1, "w1 w1 w1", "w1", "", (0, 0)),
     ],
 )

@@ -122,7 +122,9 @@ def keep_quorum(dice: Dice, model: Model) -> Iterator[str]:
         yield from dice.sample([update, f"node update {second} --availability=drain"], 2)
         yield from (*restart, "settle", f"node update {second} --availability=active")
         return
-    replicas, suffix = dice.pick([(3, ""), (3, ""), (4, f"-{SLOT}")])  # two of four share a host
+    replicas, suffix = dice.pick(
+        [(3, ""), (4, f"-{SLOT}"), (6, f"-{SLOT}")]
+    )  # beyond three, they share hosts
     yield from (f"{create} --replicas={replicas} {mount(new_volume(model) + suffix)}", "check")
     if dice.chance(0.4):
         yield dice.pick([f"kill {first} worker", f"power-off {first}"])

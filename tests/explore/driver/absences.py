@@ -7,6 +7,7 @@ from typing import Final
 
 from tests.explore.driver import quorum, volumes, waits
 from tests.explore.driver.swarm import Swarm
+from tests.explore.model.quorum import remainder
 from tests.explore.model.slots import running_during_silence
 from tests.explore.model.state import Placement
 
@@ -68,7 +69,9 @@ def exclude(swarm: Swarm, name: str, host: str) -> None:
     """Bar a pinned service from a host. Wait until the update has stopped as many tasks as it may."""
     before = swarm.settle()
     swarm.command("service", "update", "-d", name, f"--constraint-add=node.hostname!={host}")
-    quorum.await_rest(swarm, quorum.remainders(swarm, before, [name], [host]), [host])
+    hosts = [each.host for each in before.of(name)]
+    left = remainder(swarm.model, swarm.model.services[name], hosts, [host], is_drain=False)
+    quorum.await_rest(swarm, {name: left}, [host])
     _await_advice(swarm, before, host, [name])
 
 

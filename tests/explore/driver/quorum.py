@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
 
@@ -34,7 +34,7 @@ def stopping_last(swarm: Swarm, host: str) -> Iterator[None]:
 
 
 def remainders(
-    swarm: Swarm, before: Placement, names: Iterable[str], barred: Collection[str], silent: str = ""
+    swarm: Swarm, before: Placement, names: Iterable[str], barred: Sequence[str], silent: str = ""
 ) -> dict[str, Remainder]:
     model = swarm.model
     hosts = {name: [each.host for each in before.of(name)] for name in names}

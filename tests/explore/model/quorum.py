@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
@@ -23,19 +23,32 @@ class Remainder(NamedTuple):
 
 
 def remainder(
-    model: Model, service: Service, hosts: Sequence[str], barred: Collection[str], silent: str = ""
+    model: Model,
+    service: Service,
+    hosts: Sequence[str],
+    barred: Sequence[str],
+    silent: str = "",
+    *,
+    is_drain: bool = True,
 ) -> Remainder:
-    """Return what runs once the tasks on `hosts` have left the barred ones, as far as they may.
+    """Return what runs once the tasks on `hosts` have left the barred ones in that order, as far as they may.
 
     A silent host is known only for a pinned service.
     """
-    others = set(model.eligible(service)) - {*barred, silent}
-    if service.is_pinned or service.replicas is None:
-        elsewhere = sum(each in others for each in hosts)
-    else:
-        elsewhere = min(len(hosts), len(others)) if service.has_host_port or not others else len(hosts)
     most_down = service.parallelism if service.stateful and service.parallelism else len(hosts)
-    return Remainder(elsewhere, max(len(hosts) - elsewhere - max(most_down, hosts.count(silent)), 0))
+    down = stranded = hosts.count(silent)
+    for count in range(len(barred)):
+        stranded = len(hosts) - _running_without(model, service, hosts, {*barred[: count + 1], silent})
+        # The replicas of one drained host go down together, unless another is down already.
+        down = stranded if is_drain and not down else max(down, min(stranded, most_down))
+    return Remainder(len(hosts) - stranded, max(stranded - down, 0))
+
+
+def _running_without(model: Model, service: Service, hosts: Sequence[str], lost: set[str]) -> int:
+    others = set(model.eligible(service)) - lost
+    if service.is_pinned or service.replicas is None:
+        return sum(each in others for each in hosts)
+    return min(len(hosts), len(others)) if service.has_host_port or not others else len(hosts)
 
 
 def most_empty_slots(round_: Round, run: Run) -> float:
@@ -50,7 +63,14 @@ def most_empty_slots(round_: Round, run: Run) -> float:
     may_lose_tasks = any(each.daemon != "manager" for each in changes.faults)
     if may_lose_tasks or changes.evicted or changes.restores or changes.lost_tasks[name]:
         return inf
-    return max(e.parallelism or inf if e.stateful and e.replicas == replicas else inf for _, e in states)
+    most = max(e.parallelism or inf if e.stateful and e.replicas == replicas else inf for _, e in states)
+    return max([most, *(_stranded_by(host, round_, run) for host in changes.drained)])
+
+
+def _stranded_by(host: str, round_: Round, run: Run) -> int:
+    """Return how many replicas of the run's service may have had no other place than a drained host."""
+    hosts = [each.host for each in round_.before.of(run.slot.service)]
+    return max(len(hosts) - _running_without(model, e, hosts, {host}) for model, e in specs(round_, run))
 
 
 def early_stops(

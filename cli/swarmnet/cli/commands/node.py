@@ -237,6 +237,7 @@ def update(
 
     Stateful tasks stop last, and only while fewer than --update-parallelism of their service's other replicas
     are down. --force overrides both; they still get their stop grace period and stay with their volumes.
+    Replicas that share the node and cannot move stop together.
 
     A worker with a duplicate hostname gets no tasks constrained to that hostname until you use --accept-name.
 

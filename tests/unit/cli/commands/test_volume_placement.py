@@ -3,6 +3,7 @@
 import json
 import re
 import time
+from pathlib import Path
 
 import pytest
 from tests.sim.slot_world import Host, World
@@ -352,6 +353,12 @@ def test_process_does_not_read_an_empty_twin_of_a_docker_volume(swarm):
     assert swarm.running_on("backup") == []
 
 
+def test_drain_first_names_the_stateful_replicas_that_go_down_together(swarm):
+    swarm.create("kv", "--stateful --replicas=2 --mount=source=kv{{.Task.Slot}},target=/srv", on("w1"))
+    assert "kv.1, kv.2 share w1, so they go down together" in swarm.run("node update --availability=drain w1")
+    assert swarm.running_on("kv") == []
+
+
 def test_drain_stops_a_reader_with_its_database(swarm):
     swarm.create("db", DB)
     swarm.create("reader", READ, "--update-order=start-first")
@@ -562,3 +569,13 @@ def test_home_with_a_template_from_release_0_6_is_understood(swarm):
     swarm.give("w1", "db", name="v1")
     swarm.run("service scale -d db=1")
     assert swarm.running_on("db") == ["w3"]
+
+
+def test_patching_recipe_marks_only_single_replicas_that_write_to_a_volume(swarm):
+    page = (Path(__file__).parents[4] / "docs/cluster.md").read_text()
+    (template,) = re.findall(r"unmarked=\$\(swarmnet service inspect --format '(.*?)'", page, re.DOTALL)
+    services = {"files": WRITE, "db": DB, "reader": READ, "web": f"--replicas=4 {WRITE}", "plain": ""}
+    for name, options in (services | {"agent": f"--mode=global {WRITE}"}).items():
+        swarm.create(name, options)
+    marked = swarm.host.swarmnet("service", "inspect", "--format", template, "agent", *services)
+    assert (marked.status, marked.out.split()) == (0, ["files"])

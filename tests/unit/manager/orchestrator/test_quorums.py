@@ -62,9 +62,62 @@ def test_simultaneous_drains_share_the_budget(is_global, parallelism, left):
     assert len(world.running_on("kv")) == len(waits(world)) == left
 
 
-def test_members_on_one_host_count_as_each_others_siblings():
-    drain(world := members(workers=1), "w1")
-    assert len(world.running_on("kv")) == 2
+def pairs(parallelism=1, **spec):
+    """Return a world with two of four stateful replicas on each of w1 and w2."""
+    spec = {"mounts": [{"source": "v{{.Task.Slot}}"}]} | spec
+    world = World(
+        local.service("kv", 4, stateful=True, update={"parallelism": parallelism}, **spec), workers=2
+    )
+    world.now += 100
+    return world
+
+
+def test_members_on_a_drained_host_go_down_together():
+    drain(world := pairs(), "w1")
+    assert (world.running_on("kv"), waits(world)) == (["w2", "w2"], [])
+
+
+def test_drain_does_not_wait_for_a_member_that_was_still_starting_there():
+    world = pairs()
+    world.hosts["w1"].end(world.processes("kv")[0].meta.id, types.TASK_STATE_FAILED)
+    world.settle(waits=False)
+    drain(world, "w1")
+    assert world.running_on("kv") == ["w2", "w2"]
+
+
+@pytest.mark.parametrize("parallelism", [1, 2])
+def test_members_on_one_host_wait_together_for_another_host(parallelism):
+    drain(world := pairs(parallelism), "w1", "w2")
+    assert len(waits(world)) == 2
+    assert world.running_on("kv") == ["w2", "w2"]
+    world.set_node("w1", availability=ACTIVE)
+    world.settle()
+    assert world.running_on("kv") == ["w1", "w1"]
+
+
+def test_members_on_one_host_wait_for_a_worker_that_does_not_answer():
+    world = pairs()
+    world.hosts["w2"].is_connected = False
+    world.set_node("w1", availability=DRAIN)
+    world.settle(waits=False)
+    assert len(world.running_on("kv")) == 4
+
+
+def test_members_that_can_move_leave_one_host_in_turn_and_within_the_time_limit():
+    world = pairs(mounts=[])
+    world.hosts["w2"].starts_as = types.TASK_STATE_PREPARING
+    world.set_node("w1", availability=DRAIN)
+    pass_time(world, 299)
+    assert world.running_on("kv").count("w1") == 1
+    pass_time(world, 3)
+    assert "w1" not in world.running_on("kv")
+
+
+def test_changed_label_stops_no_more_members_of_one_host_than_the_quorum_allows():
+    world = pairs(constraints=["node.labels.retired!=yes"])
+    local.edit(world.state, types.Node, "node-w1", lambda node: node.labels.update(retired="yes"))
+    world.settle()
+    assert world.running_on("kv") == ["w1", "w2", "w2"]
 
 
 @both_modes

@@ -5,6 +5,8 @@ Both draw on the same census, so each counts the slots that the other has taken.
     parallelism    the slots whose replacement is under way
     last task      a stop-first move leaves one task serving
     quorum         a stateful task stops only while fewer than `parallelism` other slots are down
+
+A drained node's stateful tasks exceed the quorum's limit together if no other slot is down (pacing.py).
 """
 
 from __future__ import annotations

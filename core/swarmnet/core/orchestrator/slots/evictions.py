@@ -59,6 +59,13 @@ def is_stalled(task: types.Task, in_slot: Sequence[types.Task]) -> bool:
     return has_failed or (reason_of(task) == types.TASK_REASON_ADDRESS and not task.after)
 
 
+def last_nodes(in_slot: Sequence[types.Task]) -> set[str]:
+    """Return the ids of the nodes on which a slot last ran, and last tried to."""
+    placed = [task for task in in_slot if is_placed(task)]
+    started = [task for task in placed if task.HasField("started_at")]
+    return {task.node_id for task in (*started[-1:], *placed[-1:])}
+
+
 def start_limit_s(spec: types.ServiceSpec) -> float:
     return START_S + sum(
         map(seconds, (spec.stop_grace_period, spec.health.start_period, spec.health.interval))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import UPDATE_PACE_S
@@ -18,7 +19,7 @@ from swarmnet.core.orchestrator.slots.census import Census, Mark
 from swarmnet.core.orchestrator.slots.classify import sick_host
 from swarmnet.core.orchestrator.slots.evictions import Room, Wait
 from swarmnet.core.orchestrator.slots.machine import Context
-from swarmnet.core.orchestrator.slots.nodes import host_fault, is_shutting_down
+from swarmnet.core.orchestrator.slots.nodes import host_fault, is_drained, is_shutting_down
 from swarmnet.core.orchestrator.slots.updates import Slot
 from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_running, is_wanted
@@ -42,10 +43,21 @@ class Step:
     due: Sequence[float] = ()
 
 
+class _Choice(NamedTuple):
+    """The slots that may go on, why others may not, and when to choose again."""
+
+    slots: Sequence[SlotKey] = ()
+    reason: str = ""
+    due: Sequence[float] = ()
+
+
 class _Pacer:
     def __init__(self, context: Context, census: Census, slot: Callable[[SlotKey], Slot]) -> None:
         self._context, self._census, self._slot = context, census, slot
         self._service, self._now = context.service, context.now
+
+    def _budget(self, policy: types.UpdatePolicy) -> Budget:
+        return Budget(self._census, policy, self._context.room, self._now)
 
     def _running_task(self, key: SlotKey) -> types.Task:
         return next(task for task in self._slot(key).tasks if is_wanted(task) and is_running(task))
@@ -59,147 +71,219 @@ class _Pacer:
         verb = "is" if count == 1 else "are"
         return f"{names} {verb} down, and --{option}-parallelism is {budget.policy.parallelism}"
 
-    def _confirm_quorum(self, budget: Budget, chosen: list[SlotKey]) -> tuple[list[SlotKey], str]:
-        """Return the chosen slots that may stop even if all unconfirmed tasks are lost, or why none may."""
-        census, most = self._census, budget.keeping_quorum()
-        serving = {key for key in chosen if census.has(key, Mark.SERVING)}
-        if not serving or census.count(Mark.SERVING) <= most:
-            return chosen, ""
-        doubted = {
+    def _confirm_quorum(self, budget: Budget, chosen: Sequence[SlotKey]) -> _Choice:
+        """Keep those of the chosen slots that may stop even if all unconfirmed tasks are lost."""
+        most_stopped = budget.keeping_quorum()
+        stopping = {key for key in chosen if self._census.has(key, Mark.SERVING)}
+        if not stopping or self._census.count(Mark.SERVING) <= most_stopped:
+            return _Choice(chosen)  # no answer could change the choice, so no worker is asked
+        doubted = self._unconfirmed_slots()
+        if doubted.keys() <= stopping or len(stopping | doubted.keys()) <= most_stopped:
+            return _Choice(chosen)
+        safe = budget.take(chosen, math.inf, most_stopped - len(doubted))
+        overdue = [key for key, is_overdue in doubted.items() if is_overdue]
+        reason = ""
+        if overdue and not safe:
+            reason = f"{self._name(min(overdue))} may be down, as its worker does not answer"
+        return _Choice(safe, reason, due=[self._now + _REPORT_POLL_S])
+
+    def _unconfirmed_slots(self) -> dict[SlotKey, bool]:
+        """Return the serving slots whose worker has not just answered, and whether each answer is overdue."""
+        return {
             slot_key(task): is_overdue
             for task, is_overdue in self._context.unconfirmed()
-            if is_wanted(task) and census.has(slot_key(task), Mark.SERVING)
+            if is_wanted(task) and self._census.has(slot_key(task), Mark.SERVING)
         }
-        if len(serving | doubted.keys()) > most:
-            chosen = budget.take(chosen, math.inf, most - len(doubted))
-        if chosen or not (overdue := [key for key in doubted if doubted[key]]):
-            return chosen, ""
-        return [], f"{self._name(min(overdue))} may be down, as its worker does not answer"
 
     def _name(self, key: SlotKey) -> str:
-        name, node = self._service.spec.name, self._context.nodes.get(key[1])
-        return f"{name}.{key[0]}" if node is None else f"{name} on {node.hostname}"
+        number, node_id = key
+        name, node = self._service.spec.name, self._context.nodes.get(node_id)
+        return f"{name}.{number}" if node is None else f"{name} on {node.hostname}"
 
 
 class UpdatePacer(_Pacer):
     """Paces an update or rollback, or the slots on paused, sick or silent nodes that one has skipped."""
 
     def step(self, prepare_rollback: Callable[[types.Service], str]) -> Step:
-        service, census, policy = self._service, self._census, updates.policy_of(self._service)
+        service, budget = self._service, self._budget(updates.policy_of(self._service))
         if not updates.is_in_progress(service):
-            return self._replace(policy, 0)[0]
+            return self._replace(budget, failures=0)[0]
+        # A new task may have failed while no leader listened.
         if any(map(self._is_watched, self._context.unreported())):
             return Step(due=[self._now + _REPORT_POLL_S])
-        failures = service.update_status.failures + census.total(Mark.FAILED)
-        may_stop = policy.failure_action != types.FAILURE_ACTION_CONTINUE
-        if may_stop and failures > policy.max_failure_ratio * census.count(Mark.ACTIVE):
-            tasks = [task for key in census.slots(Mark.FAILED) for task in self._slot(key).tasks]
+        failures = service.update_status.failures + self._census.total(Mark.FAILED)
+        if self._has_failed(budget.policy, failures):
+            tasks = [task for key in self._census.slots(Mark.FAILED) for task in self._slot(key).tasks]
             return Step(service=updates.after_failures(service, tasks, self._now, prepare_rollback))
-        step, postponed = self._replace(policy, failures)
+        step, postponed = self._replace(budget, failures)
         if postponed != service.update_status.postponed:
             changed = copy_of(service)
             changed.update_status.postponed = postponed
             return Step(service=changed)
-        if census.count(Mark.OUTDATED) or census.count(Mark.UPDATING):
+        if self._census.count(Mark.OUTDATED) or self._census.count(Mark.UPDATING):
             return step
-        end = census.highest(Mark.UPDATED) + updates.monitor_s(policy)
-        return Step(due=[end]) if self._now < end else Step(service=updates.completed(service, self._now))
+        return self._complete(budget.policy)
 
     def _is_watched(self, task: types.Task) -> bool:
         is_new = updates.is_monitored(task, self._service) and is_wanted(task) and is_running(task)
         return is_new and self._census.has(slot_key(task), Mark.ACTIVE)
 
-    def _replace(self, policy: types.UpdatePolicy, failures: float) -> tuple[Step, str]:
+    def _has_failed(self, policy: types.UpdatePolicy, failures: float) -> bool:
+        tolerated = policy.max_failure_ratio * self._census.count(Mark.ACTIVE)
+        return policy.failure_action != types.FAILURE_ACTION_CONTINUE and failures > tolerated
+
+    def _complete(self, policy: types.UpdatePolicy) -> Step:
+        """Complete the update once its last new task has outlived the monitor period."""
+        end = self._census.highest(Mark.UPDATED) + updates.monitor_s(policy)
+        if self._now < end:
+            return Step(due=[end])
+        return Step(service=updates.completed(self._service, self._now))
+
+    def _replace(self, budget: Budget, failures: float) -> tuple[Step, str]:
         """Return the outdated slots to replace now, and why others are postponed."""
-        census, budget = self._census, Budget(self._census, policy, self._context.room, self._now)
-        if not census.count(Mark.OUTDATED):
+        if not self._census.count(Mark.OUTDATED):
             return Step(), ""
+        turn = self._next_in_turn(budget)
+        chosen = _Choice(self._spare_last_task(budget, turn.slots))
+        if self._service.spec.stateful and not failures:  # tolerated failures would block it for good
+            chosen = self._keep_quorum(budget, chosen.slots)
+        settling = budget.settling if chosen.slots != turn.slots else []
+        return Step(chosen.slots, due=[*turn.due, *chosen.due, *settling]), turn.reason or chosen.reason
+
+    def _next_in_turn(self, budget: Budget) -> _Choice:
+        """Choose as many outdated slots as the parallelism and the delay allow, those that are down first."""
+        census, policy = self._census, budget.policy
         obstacles = {key: why for key in census.slots(Mark.ON_SICK_HOST) if (why := self._obstacle(key))}
-        postponed = next(iter(obstacles.values()), "")
-        delay_s = max(seconds(policy.delay), min(updates.monitor_s(policy), UPDATE_PACE_S))
-        due = [at + delay_s for at, _ in census.since(Mark.UPDATED, self._now, delay_s)]
-        most = budget.parallel(census.count(Mark.UPDATING) + len(due))
-        is_stateful = self._service.spec.stateful
         # An evicted stateful task may still have clients, and its successor gets the new spec anyway.
-        skipped = {*obstacles, *(census.slots(Mark.MUST_LEAVE) if is_stateful else ())}
-        turn = budget.take((key for key in census.slots(Mark.OUTDATED) if key not in skipped), most, most)
-        most_serving = self._sparing_last(budget, turn)
-        if keeps_quorum := is_stateful and not failures:  # tolerated failures would block it for good
-            most_serving = min(most_serving, budget.keeping_quorum())
-            if census.highest(Mark.OUTDATED) and any(map(self._is_absent, census.slots(Mark.DOWN))):
-                postponed = postponed or self._explain_quorum(budget, updates.kind_of(self._service))
-        allowed = budget.take(turn, most, most_serving)
-        chosen, doubt = self._confirm_quorum(budget, allowed) if keeps_quorum else (allowed, "")
-        if chosen != allowed:
-            due.append(self._now + _REPORT_POLL_S)
-        return Step(chosen, due=due if chosen == turn else due + budget.settling), postponed or doubt
+        evicted = census.slots(Mark.MUST_LEAVE) if self._service.spec.stateful else ()
+        skipped = {*obstacles, *evicted}
+        # A slot keeps its turn until its delay is over.
+        delay_s = max(seconds(policy.delay), min(updates.monitor_s(policy), UPDATE_PACE_S))
+        delay_ends = [at + delay_s for at, _ in census.since(Mark.UPDATED, self._now, delay_s)]
+        free_turns = budget.parallel(census.count(Mark.UPDATING) + len(delay_ends))
+        candidates = (key for key in census.slots(Mark.OUTDATED) if key not in skipped)
+        turn = budget.take(candidates, free_turns, free_turns)
+        return _Choice(turn, next(iter(obstacles.values()), ""), delay_ends)
+
+    def _obstacle(self, key: SlotKey) -> str:
+        """Return why a slot's running task must not be updated yet: its successor needs its sick node."""
+        task = self._running_task(key)
+        if (node := sick_host(task, self._context)) is None:
+            return ""
+        if self._is_tied_to_node(task) or self._context.room() < Room.IMPAIRED:
+            return f"node {node.hostname} cannot run tasks: {host_fault(node)}"
+        return ""
+
+    def _is_tied_to_node(self, task: types.Task) -> bool:
+        """Report whether a task's successor needs data that only the task's node has."""
+        return bool(local_volumes(task.spec) and local_volumes(self._service.spec))
+
+    def _spare_last_task(self, budget: Budget, turn: Sequence[SlotKey]) -> Sequence[SlotKey]:
+        """Leave one task serving if the update only moves tasks, as a drain would."""
+        if not (turn and self._only_moves(turn[-1]) and budget.room() >= Room.IMPAIRED):
+            return turn
+        most_stopped = budget.sparing_last(is_relief_coming=len(turn) > 1 or not budget.is_stalled)
+        return budget.take(turn, math.inf, most_stopped)
+
+    def _only_moves(self, key: SlotKey) -> bool:
+        """Report whether a serving replica is replaced only for its placement, as by a new constraint."""
+        number, _ = key
+        if not (number and self._census.has(key, Mark.SERVING)):
+            return False
+        old, new = self._running_task(key).spec, self._service.spec
+        return updates.task_template(old) == updates.task_template(new)
+
+    def _keep_quorum(self, budget: Budget, turn: Sequence[SlotKey]) -> _Choice:
+        """Keep those slots of a stateful service that may stop beside the ones that are down."""
+        confirmed = self._confirm_quorum(budget, budget.take(turn, math.inf, budget.keeping_quorum()))
+        return confirmed._replace(reason=self._explain_absences(budget) or confirmed.reason)
+
+    def _explain_absences(self, budget: Budget) -> str:
+        """Name the slots that hold up the update, unless they are down only for their own turn in it."""
+        has_serving_slot_left = self._census.highest(Mark.OUTDATED)
+        if has_serving_slot_left and any(map(self._is_absent, self._census.slots(Mark.DOWN))):
+            return self._explain_quorum(budget, updates.kind_of(self._service))
+        return ""
 
     def _is_absent(self, key: SlotKey) -> bool:
         """Report whether a slot is down for another reason than its turn in the update."""
         if not (self._census.has(key, Mark.UPDATING) or self._census.has(key, Mark.OUTDATED)):
             return True
-        return any(
-            e.unreachable or reason_of(e) in _NO_NODE for e in filter(is_wanted, self._slot(key).tasks)
-        )
-
-    def _sparing_last(self, budget: Budget, turn: Sequence[SlotKey]) -> float:
-        """Return the limit for an update that only moves tasks, such as a new constraint."""
-        if not (turn and turn[-1][0] and self._census.has(turn[-1], Mark.SERVING)):
-            return math.inf
-        old, new = map(updates.task_template, (self._running_task(turn[-1]).spec, self._service.spec))
-        if old != new or budget.room() < Room.IMPAIRED:
-            return math.inf
-        return budget.sparing_last(is_relief_coming=len(turn) > 1 or not budget.is_stalled)
-
-    def _obstacle(self, key: SlotKey) -> str:
-        """Return why a slot's running task must not be updated yet: its successor needs its sick node."""
-        task = self._running_task(key)
-        is_tied = local_volumes(task.spec) and local_volumes(self._service.spec)
-        if (node := sick_host(task, self._context)) and (is_tied or self._context.room() < Room.IMPAIRED):
-            return f"node {node.hostname} cannot run tasks: {host_fault(node)}"
-        return ""
+        wanted = filter(is_wanted, self._slot(key).tasks)
+        return any(task.unreachable or reason_of(task) in _NO_NODE for task in wanted)
 
 
 class EvictionPacer(_Pacer):
     """Paces the evictions of a service whose slots are at rest."""
 
     def step(self) -> Step:
-        census, now, spec = self._census, self._now, self._service.spec
+        census, spec = self._census, self._service.spec
         leaving = Mark.MUST_LEAVE if census.count(Mark.MUST_LEAVE) else Mark.MAY_LEAVE
         if not census.count(leaving):
             return Step()
-        if ahead := census.since(leaving, now + UPDATE_PACE_S):  # the previous leader's clock was fast
+        # A previous leader with a fast clock would prolong the time limits.
+        if ahead := census.since(leaving, self._now + UPDATE_PACE_S):
             return Step(renew={key: Wait() for _, key in ahead})
-        budget = Budget(census, spec.update, self._context.room, now)
-        required = sorted(census.slots(Mark.MUST_LEAVE))
-        if not spec.stateful:
-            return self._move(budget, leaving, required, list(census.slots(Mark.MOVABLE)))
-        return self._move_stateful(budget, required)
+        budget, required = self._budget(spec.update), sorted(census.slots(Mark.MUST_LEAVE))
+        if spec.stateful:
+            return self._move_stateful(budget, required)
+        return self._move(budget, leaving, required, list(census.slots(Mark.MOVABLE)))
 
     def _move_stateful(self, budget: Budget, required: Sequence[SlotKey]) -> Step:
-        quorum, waits = self._explain_quorum(budget), {}
+        """Move the slots that wait neither for their quorum nor for their clients."""
+        by_node = defaultdict[str, list[SlotKey]](list)
         for key in required:
-            node = self._context.nodes.get(self._running_task(key).node_id)
-            if node is None or is_shutting_down(node):
-                return Step(vacate=[key])
-            waits[key] = Wait(quorum, is_quorum=True) if quorum else self._context.wait_for_clients(node)
-        due = budget.settling + [each.until for each in waits.values() if each.until is not None]
-        ready = [key for key in required if not waits[key].reason]
-        allowed = budget.take(ready, math.inf, budget.keeping_quorum())
-        free, doubt = self._confirm_quorum(budget, allowed)
-        if free != allowed:
-            waits |= dict.fromkeys(ready, Wait(doubt, is_quorum=bool(doubt)))
-            due.append(self._now + _REPORT_POLL_S)
-        changed = {key: e for key, e in waits.items() if e.reason != self._running_task(key).eviction_wait}
-        if changed or not free:
-            return Step(renew=changed, due=due)
-        return self._move(
-            budget, Mark.MUST_LEAVE, free, [e for e in free if self._census.has(e, Mark.MOVABLE)]
-        )
+            by_node[self._running_task(key).node_id].append(key)
+        waits, unhindered = dict[SlotKey, Wait](), dict[str, list[SlotKey]]()
+        for node_id, keys in by_node.items():
+            node = self._context.nodes.get(node_id)
+            if node is None or is_shutting_down(node):  # waiting would not keep the task alive
+                return Step(vacate=keys[:1])
+            waits |= dict.fromkeys(keys, wait := self._wait_on(node, budget))
+            if not wait.reason:
+                unhindered[node_id] = keys
+        due = budget.settling + [wait.until for wait in waits.values() if wait.until is not None]
+        free = self._confirm_quorum(budget, self._within_quorum(budget, unhindered))
+        if free.reason:
+            doubt = Wait(free.reason, is_quorum=True)
+            waits |= {key: doubt for keys in unhindered.values() for key in keys}
+        # A changed wait is stored first, because that restarts the time limits.
+        if (changed := self._changed_waits(waits)) or not free.slots:
+            return Step(renew=changed, due=[*due, *free.due])
+        movable = [key for key in free.slots if self._census.has(key, Mark.MOVABLE)]
+        return self._move(budget, Mark.MUST_LEAVE, free.slots, movable)
+
+    def _wait_on(self, node: types.Node, budget: Budget) -> Wait:
+        """Return what a node's evicted stateful tasks wait for: other replicas first, then their clients."""
+        if (quorum := self._explain_quorum(budget)) and not self._explains_all_absences(node.meta.id):
+            return Wait(quorum, is_quorum=True)
+        return self._context.wait_for_clients(node)
+
+    def _within_quorum(self, budget: Budget, by_node: Mapping[str, Sequence[SlotKey]]) -> Sequence[SlotKey]:
+        """Choose the slots that may stop. Those of one drained node count as one while all others serve."""
+        most_stopped = budget.keeping_quorum()
+        for node_id, keys in by_node.items():
+            if len(keys) > most_stopped and not budget.settling and self._explains_all_absences(node_id):
+                return keys  # holding some of them back would make the drain wait for itself
+        return budget.take((key for keys in by_node.values() for key in keys), math.inf, most_stopped)
+
+    def _explains_all_absences(self, node_id: str) -> bool:
+        """Report whether a node is drained, and every slot that is down came from there."""
+        node = self._context.nodes.get(node_id)
+        if node is None or not is_drained(node, self._service.spec):
+            return False
+        down = map(self._slot, self._census.slots(Mark.DOWN))
+        return all(node_id in evictions.last_nodes(slot.tasks) for slot in down)
+
+    def _changed_waits(self, waits: Mapping[SlotKey, Wait]) -> dict[SlotKey, Wait]:
+        return {
+            key: wait for key, wait in waits.items() if wait.reason != self._running_task(key).eviction_wait
+        }
 
     def _move(
         self, budget: Budget, leaving: Mark, required: Sequence[SlotKey], movable: Sequence[SlotKey]
     ) -> Step:
+        """Replace the next `movable` slots, or else stop the `required` ones if waiting is of no more use."""
         now, spec, progress_at = self._now, self._service.spec, self._census.highest(leaving)
         room, coming = budget.room(), budget.coming
         # The load balancers of a restarting worker cannot follow a move.
@@ -207,10 +291,14 @@ class EvictionPacer(_Pacer):
         if is_unsafe and now < progress_at + evictions.START_S:
             return Step(due=[progress_at + evictions.START_S])
         deadline = progress_at + (evictions.STALL_S if budget.is_stalled else evictions.start_limit_s(spec))
-        most = math.inf if coming and now >= deadline else budget.parallel(coming)
-        chosen = budget.take(movable, most, budget.sparing_last(is_relief_coming=coming > 0))
+        is_overdue = now >= deadline
+        # Behind overdue replacements, all remaining slots get their attempt at once.
+        free_turns = math.inf if coming and is_overdue else budget.parallel(coming)
+        chosen = budget.take(movable, free_turns, budget.sparing_last(is_relief_coming=coming > 0))
         if chosen and room >= Room.IMPAIRED:
-            return Step(chosen, renew=dict.fromkeys([max(self._census.slots(leaving)), *chosen], Wait()))
-        if required and (now >= deadline or (room is Room.NONE and not coming)):
+            latest = max(self._census.slots(leaving))  # it moves last, so it keeps the time of this progress
+            return Step(chosen, renew=dict.fromkeys([latest, *chosen], Wait()))
+        is_hopeless = room is Room.NONE and not coming
+        if required and (is_overdue or is_hopeless):
             return Step(vacate=required)
-        return Step(due=[each for each in (deadline, *budget.settling) if each > now])
+        return Step(due=[at for at in (deadline, *budget.settling) if at > now])
