@@ -1,13 +1,12 @@
 """Usage: sbom.py PREFIX RUNTIME VERSION
 
 Write PREFIX/sbom.cdx.json, a CycloneDX list of the bundled components, and print their licences in SPDX.
-RUNTIME is the directory that `runtime.py bundle` filled. ZIG is the compiler that built tini.
+RUNTIME is the directory that `runtime.py bundle` filled.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import re
 import sys
 from collections.abc import Iterator
@@ -25,7 +24,6 @@ CPE_NAMES: Final = {
     "liblzma": "tukaani:xz",
     "libsqlite": "sqlite:sqlite",
     "libzlib": "zlib:zlib",
-    "musl": "musl-libc:musl",
     "openssl": "openssl:openssl",
     "python": "python:python",
 }
@@ -61,11 +59,6 @@ def list_runtime(runtime: Path) -> Iterator[Component]:
         unpacked = Path(json.loads(path.read_text())["extracted_package_dir"])
         index = json.loads((unpacked / "info/index.json").read_text())
         yield describe("conda", index["name"], index["version"], index["license"])
-    for name, header in (
-        ("tini", Path(__file__).with_name("tini") / "tiniConfig.h"),
-        ("musl", Path(os.environ["ZIG"]).with_name("lib") / "libc/musl/src/internal/version.h"),
-    ):
-        yield describe("generic", name, header.read_text().split('"')[1], "MIT")
 
 
 def find_licence(library: Distribution) -> str:

@@ -27,8 +27,8 @@ def check_component_list():
         e["name"]: e["version"] for e in json.loads((PREFIX / "sbom.cdx.json").read_text())["components"]
     }
     code = "import grpc, ssl, sys; print(grpc.__version__, ssl.OPENSSL_VERSION, sys.version)"
-    reported = run("python", "-E", "-c", code) + run("tini-static", "--version")
-    assert {listed[each] for each in ("grpcio", "openssl", "python", "tini")} <= set(reported.split())
+    reported = run("python", "-E", "-c", code)
+    assert {listed[each] for each in ("grpcio", "openssl", "python")} <= set(reported.split())
     assert {"preact", "@dagrejs/dagre"} <= listed.keys()
 
 
@@ -39,6 +39,11 @@ def check_encrypted_service():
     for slot in (1, 2):
         swarmnet(f"exec web.{slot} busybox wget -qO- http://web/passwd")
     assert swarmnet("encryption verify net").split().count("encrypted") == 2
+
+
+def check_init():
+    assert run("tini-static", "--version").startswith("tini version")  # its path in 0.6.0 and 0.7.0
+    swarmnet("exec web.1 cmp /usr/bin/tini-static /proc/1/exe")
 
 
 def check_damaged_archive():
@@ -68,6 +73,7 @@ def main():
     assert Path(f"/proc/{worker}/cmdline").read_text().startswith(f"{PREFIX}/")
     check_component_list()
     check_encrypted_service()
+    check_init()
     check_damaged_archive()
     check_wiping(worker)
     print("the package runs an encrypted service, ignores the user's libraries, and wipes freed memory")

@@ -53,7 +53,7 @@ jobs:
             if command -v dnf; then manager=dnf format=rpm; else manager=apt-get format=deb; apt-get update; fi
             $manager install -y /dist/*.$format
             for each in swarmnet swarmnet-manager swarmnet-worker; do $each --help; done
-            /opt/swarmnet/bin/tini-static --version
+            if [ $format = deb ]; then tini-static --version; fi # the other images lack EPEL
             $manager remove -y swarmnet
             test ! -e /opt/swarmnet'
 

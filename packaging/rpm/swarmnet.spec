@@ -14,7 +14,8 @@ License: %{swarmnet_licence}
 AutoReqProv: no
 Requires: glibc >= 2.28, libstdc++, iproute, iproute-tc, nftables, util-linux, kmod, libseccomp, ca-certificates
 Requires(preun,postun): coreutils, findutils, grep
-Recommends: iputils, zstd
+# RHEL's family has tini-static only in EPEL, and the package must install without that repository.
+Recommends: iputils, tini-static, zstd
 
 %description
 Multi-host networks and services with the commands of Docker swarm mode.

@@ -20,10 +20,16 @@ def run_check(script, *arguments):
 
 
 @pytest.mark.parametrize("file", ["debian/control", "rpm/swarmnet.spec"])
-def test_package_requires_nftables_but_neither_python_nor_tini(file):
+def test_package_requires_nftables_but_not_python(file):
     (needs,) = re.findall(r"^(?:Depends|Requires): (.*)", (PACKAGING / file).read_text(), re.MULTILINE)
     assert "nftables" in needs.split(", ")
-    assert not re.search("python|tini", needs)
+    assert "python" not in needs
+
+
+def test_deb_requires_tini_and_rpm_only_recommends_it():
+    deb, rpm = ((PACKAGING / each).read_text() for each in ("debian/control", "rpm/swarmnet.spec"))
+    assert re.findall(r"^(\w+): .*tini-static \| tini ", deb, re.MULTILINE) == ["Depends"]
+    assert re.findall(r"^(\w+): .*tini-static", rpm, re.MULTILINE) == ["Recommends"]
 
 
 @pytest.mark.extended

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 
 _PROGRAMS = (
     "/usr/bin/tini-static",
@@ -14,6 +13,5 @@ _PROGRAMS = (
 
 
 def find_program() -> str:
-    """Return the path of the package's static tini, or else the host's, or an empty string."""
-    bundled = os.path.join(os.path.dirname(sys.executable), "tini-static")
-    return next((path for path in (bundled, *_PROGRAMS) if os.access(path, os.X_OK)), "")
+    """Return the path of the host's static tini, or an empty string."""
+    return next((path for path in _PROGRAMS if os.access(path, os.X_OK)), "")
