@@ -99,7 +99,7 @@ groups:
           summary: "{{ $labels.subject }} from {{ $labels.peer }} does not reach {{ $labels.node }}"
           fix: "Allow {{ $labels.subject }} from {{ $labels.peer }} to {{ $labels.node }} in every firewall between them."
       - alert: SwarmnetTrafficDropped
-        expr: max by (node, kind, subject) (swarmnet_node_condition{kind=~"mtu_too_large|route_overlap|quota|tunnel_failed|plaintext|packet_loss"})
+        expr: max by (node, kind, subject) (swarmnet_node_condition{kind=~"mtu_too_large|route_overlap|quota|tunnel_failed|plaintext|packet_loss|wrong_source"})
         labels: {severity: warning}
         annotations:
           summary: "Tasks on {{ $labels.node }} lose packets: {{ $labels.kind }} ({{ $labels.subject }})"

@@ -12,6 +12,9 @@ from tests.kernel.test_path_probes import BOTH_VERSIONS, run
 from tests.kernel.test_path_probes import pair as pair  # noqa: PLC0414
 from tests.kernel.test_port_lock import disable_port_locking
 
+from swarmnet.api.v1.types_pb2 import CONDITION_KIND_WRONG_SOURCE as WRONG_SOURCE
+from swarmnet.core.network.conditions import describe
+from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.worker.network.paths import sockets
 
 UNBOUND = {"binds_plain": False}
@@ -40,13 +43,29 @@ class Retired:
             return b"old" in list(iter(lambda: receiver.recv(100), b"new"))
 
 
+def add_nat_rule(worker, rule):
+    tool = "ip6tables" if ":" in worker.host.address else "iptables"
+    worker.run(f"{tool}-legacy", *f"-w -t nat -A POSTROUTING {rule}".split())
+
+
+def rewrite_new_flows(worker):
+    """Make the flows that conntrack has not seen yet come from a second address, and return it."""
+    source = "fd00:133::99" if ":" in worker.host.address else "10.133.0.99"
+    add_nat_rule(worker, f"-p udp -j SNAT --to {source}")
+    return source
+
+
 def rewrite_source(worker):
     """Make a worker's packets come from another address than the one at which it receives."""
-    tool, source = (
-        ("ip6tables", "fd00:133::99") if ":" in worker.host.address else ("iptables", "10.133.0.99")
-    )
-    worker.run(f"{tool}-legacy", *f"-w -t nat -A POSTROUTING -p udp -j SNAT --to {source}".split())
+    rewrite_new_flows(worker)
     worker.sockets.keep_senders(())  # a tracked flow would keep its source
+
+
+def spread_flows(sender, receiver):
+    """Make the sender's tasks' frames come from a second address, and return it. Its probes keep theirs."""
+    add_nat_rule(sender, "-p tcp -j MASQUERADE")  # turns on conntrack
+    run(10, receiver, sender)
+    return rewrite_new_flows(sender)
 
 
 def converse(one, two):
@@ -79,6 +98,61 @@ def test_peer_whose_nat_sends_from_another_address_loses_nothing(pair, version):
         run(1, one, two)
         if second == 25:
             one.restart()
+
+
+def wrong_sources(worker):
+    """Return the wrong sources that the worker has ever reported."""
+    return {each.subject for report in worker.reports for each in report if each.kind == WRONG_SOURCE}
+
+
+@BOTH_VERSIONS
+def test_frames_from_a_second_address_are_reported_until_they_stop(pair, version):
+    one, two = pair(version)
+    one.apply(name="web")
+    source = spread_flows(two, one)
+    for _ in range(12):
+        two.send_to(one)
+        run(1, one, two)
+    (condition,) = one.reports[-1]
+    advice = describe(condition, "w1", "w2")
+    assert advice.message.startswith("w1 drops frames of network web from the tasks of w2")
+    assert f"they come from {source}" in advice.message
+    assert f"port 4789 only from {two.host.address}" in advice.fix
+    assert (advice.state, source in one.notices[-1].reason) == ("problem", True)
+    run(60, one, two)
+    assert one.conditions == []
+
+
+def test_short_burst_from_a_second_address_is_not_reported(pair):
+    one, two = pair()
+    spread_flows(two, one)
+    for _ in range(6):
+        two.send_to(one)
+        run(1, one, two)
+    run(15, one, two)
+    assert not wrong_sources(one)
+
+
+def test_peer_that_changes_its_address_is_not_reported(pair):
+    one, two = pair()
+    rewrite_source(two)
+    for _ in range(20):
+        two.send_to(one)
+        run(1, one, two)
+    assert not wrong_sources(one)
+
+
+@pytest.mark.parametrize("was_peer", [True, False])
+def test_previous_holder_of_an_address_is_reported_only_from_an_unknown_host(pair, was_peer):
+    one, two = pair()
+    retired, peers = Retired(one.host, two.host), one.wanted.networks[0].peers
+    if was_peer:
+        one.apply(peers=(*peers, Peer("gone", retired.host.number, retired.host.address)))
+        one.apply(peers=peers)
+    for _ in range(12):
+        assert not retired.is_heard()
+        run(1, one, two)
+    assert wrong_sources(one) == (set() if was_peer else {retired.host.address})
 
 
 def test_host_that_cannot_see_sources_stays_unbound(pair, monkeypatch):

@@ -37,6 +37,7 @@ class Condition(StrEnum):
     CANNOT_RUN_TASKS = "has a disk fault, or cannot run tasks for another reason"
     UNKILLABLE_TASK = "has an unkillable task"
     PACKET_LOSS = "loses packets"
+    WRONG_SOURCE = "drops frames for their source address"
 
 
 class Report(NamedTuple):
@@ -88,6 +89,8 @@ def has_cause(round_: Round, report: Report, first_seen: float) -> bool:
 
 
 def _explains(step: Step, report: Report) -> bool:
+    if report.condition is Condition.WRONG_SOURCE:
+        return False  # no router of a lab has two addresses at once
     if report.condition is Condition.PACKET_LOSS:
         ends = report.host, report.peer
         return any(e.kind is Kind.IMPAIRED and e.loss > 0 and e.host in ends for e in step.model.faults)

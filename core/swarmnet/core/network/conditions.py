@@ -129,6 +129,8 @@ def describe(
             message = f"{peer} sends plaintext of encrypted network {what} to {host}, which drops it"
             fix = f"The sender is probably a removed node that missed the encryption. {STOP_TASKS}"
             return Advice("plaintext", message, "problem", fix)
+        case types.CONDITION_KIND_WRONG_SOURCE:
+            return _wrong_source(condition, host, peer)
     return _of_host(condition, host)
 
 
@@ -168,6 +170,19 @@ def _of_host(condition: types.NodeCondition, host: str) -> Advice:
             fix = "Make the task reuse its connections, or raise the limit: see Quotas in docs/underlay.md."
             return Advice("quotas", f"the {what} quota drops a task's packets on {host}", "warning", fix)
     return Advice("workers", f"{host} reports an unknown condition", "warning", "Upgrade this command.")
+
+
+def _wrong_source(condition: types.NodeCondition, host: str, peer: str) -> Advice:
+    source = condition.subject
+    message = (
+        f"{host} drops frames of network {condition.network} from the tasks of {peer}, "
+        f"because they come from {source}: some connections fail"
+    )
+    fix = (
+        f"Make the router of {peer} send UDP to port {condition.port} only from {condition.peer_address}. "
+        f"If {source} is instead a host that the swarm has given up, stop its tasks or switch it off."
+    )
+    return Advice("paths", message, "problem", fix)
 
 
 def _mtu_too_large(condition: types.NodeCondition, host: str, peer: str) -> Advice:

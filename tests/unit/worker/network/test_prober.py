@@ -29,7 +29,10 @@ class Worker:
     def __init__(self, file):
         self.reports = [[]]
         self.sockets = Mock(
-            listen=AsyncMock(side_effect=frozenset), receive=list, sources=AsyncMock(return_value=[])
+            listen=AsyncMock(side_effect=frozenset),
+            receive=list,
+            sources=AsyncMock(return_value=[]),
+            stray_frames=AsyncMock(return_value=[]),
         )
         self.underlay_mtu = AsyncMock(return_value=1500)
         self.prober = Prober(

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import structlog
 
-from swarmnet.core.network.datapath.desired import DesiredNetwork
+from swarmnet.api.v1.types_pb2 import NodeCondition
+from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork
 from swarmnet.core.network.paths.sources import Source, Sources
+from swarmnet.core.network.paths.wrong_sources import WrongSources
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.netlink.netlink import packed
+from swarmnet.worker.network.paths.frame_tap import Wanted
 from swarmnet.worker.network.paths.sockets import ProbeSockets
 from swarmnet.worker.network.paths.tunnel import Tunnel
 
@@ -25,17 +28,36 @@ def file_beside(paths: Path) -> Path:
 
 
 class Binding:
-    """Unbinds the unencrypted networks on which binding could drop a peer's frames."""
+    """Unbinds the unencrypted networks on which binding could drop a peer's frames, and reports the rest."""
 
     def __init__(self, file: Path, *, behind_nat: bool) -> None:
         self._file, self._saved = file, _load(file)
         self._sources = Sources(*self._saved, behind_nat=behind_nat)
+        self._wrong_sources = WrongSources()
+        self._strays: Wanted | None = None
+        self.conditions: list[NodeCondition] = []
 
-    def set_networks(self, networks: Iterable[DesiredNetwork]) -> None:
+    def set_networks(self, networks: Sequence[DesiredNetwork]) -> None:
         self._sources.set_networks(networks)
         self._save()
+        self._wrong_sources.note_peers({peer for network in networks for peer in network.peers})
+        plain = [form for network in networks if not (form := network.forms()[-1]).encrypted]
+        peers = sorted({peer.address for network in plain for peer in network.peers})
+        self._strays = Wanted(plain[0].port, tuple(peers)) if self._sources.needs_probes else None
 
-    def adjust(self, network: DesiredNetwork) -> DesiredNetwork:
+    def adjust(self, desired: Desired) -> tuple[DesiredNetwork, ...]:
+        """Return the networks to apply."""
+        networks = tuple(map(self._unbind_if_unsafe, desired.networks))
+        self._wrong_sources.watch(desired.address, networks)
+        return networks
+
+    async def find_drops(self, sockets: ProbeSockets) -> bool:
+        """Read the frames that came from no peer's address. Report whether the `conditions` changed."""
+        self._wrong_sources.tick(await sockets.stray_frames(self._strays))
+        before, self.conditions = self.conditions, self._wrong_sources.conditions()
+        return self.conditions != before
+
+    def _unbind_if_unsafe(self, network: DesiredNetwork) -> DesiredNetwork:
         is_unsafe = network.binds_plain and network.id not in self._sources.bound
         return replace(network, binds_plain=False) if is_unsafe else network
 

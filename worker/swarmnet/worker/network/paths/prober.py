@@ -144,7 +144,7 @@ class Prober:
             self._set_tunnels(distinct, probed)
         for tunnel in self._tunnels.values():
             tunnel.requested = tunnel.path.fallback
-        networks = tuple(map(self._binding.adjust, desired.networks))
+        networks = self._binding.adjust(desired)
         if self._results:
             networks = tuple(self._with_results(each, mtu_exempt) for each in networks)
         return replace(desired, networks=networks, gossip_port=self._gossip_port)
@@ -194,7 +194,8 @@ class Prober:
         self._ticks += 1
         if self._inputs is not None and await self._binding.tick(self._by_tag, self._sockets):
             self._wake()
-        changed = await self._refresh()
+        changed = await self._binding.find_drops(self._sockets)
+        changed |= await self._refresh()
         self._receive()
         usable = {device: each for device, each in self._carriers.items() if device in self._listening}
         if self.greetings.tick(self._ticks, usable, self._sockets):
@@ -379,6 +380,7 @@ class Prober:
         self._notify([*(_notice(each, "ended: ") for each in ended), *map(_notice, began)])
 
     def _observe(self) -> Iterator[types.NodeCondition]:
+        yield from self._binding.conditions
         for tunnel in self._tunnels.values():
             yield from tunnel.conditions(expects_probes=self._peers[tunnel.peer.node_id].reports_silence)
         for id_, peer in {each.node_id: each for each, _ in self._tunnels}.items():

@@ -16,6 +16,7 @@ import structlog
 from swarmnet.core.network.datapath import frames as bpf
 from swarmnet.core.network.datapath.xfrm import ANY, ANY_V6, Action, Direction, Policy
 from swarmnet.core.network.paths.probe import ETHERTYPE, HEADER_BYTES, PAYLOAD_BYTES, TAG_BYTES
+from swarmnet.core.network.paths.wrong_sources import Frame
 from swarmnet.host.system.socket_filter import attach_filter
 from swarmnet.worker.network.gossip.datagrams import PMTUDISC_PROBE, never_fragment
 from swarmnet.worker.network.ipsec.mappings import Mappings
@@ -23,6 +24,7 @@ from swarmnet.worker.network.ipsec.xfrm import put_policy
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
 from swarmnet.worker.network.overlay import tunnels
 from swarmnet.worker.network.overlay.namespaces import in_namespace_at
+from swarmnet.worker.network.paths.frame_tap import FrameTap, Wanted
 from swarmnet.worker.network.paths.traffic import count_sent
 
 log = structlog.get_logger()
@@ -67,6 +69,7 @@ class ProbeSockets:
         self._poll = select.poll()
         self._mappings: Mappings | None = None
         self._tap: socket.socket | None = None
+        self._frame_tap: FrameTap | None = None
         self._last_error = ""
         self.overflows = 0
         """The number of times that `receive` found that a full socket had dropped frames."""
@@ -134,6 +137,20 @@ class ProbeSockets:
             return None
         return found
 
+    async def stray_frames(self, wanted: Wanted | None) -> list[Frame]:
+        """Return a sample of the `wanted` frames that have arrived. With None, stop listening for them."""
+        if wanted is None:
+            if (tap := self._frame_tap) is not None:
+                self._frame_tap = None
+                await asyncio.to_thread(tap.close)
+            return []
+        try:
+            self._frame_tap = self._frame_tap or FrameTap(wanted)
+            return self._frame_tap.read(wanted)
+        except OSError as error:
+            self._warn(error)
+            return []
+
     def count_sent(self, network_id: str) -> int | None:
         return count_sent(self._namespace_of(network_id))
 
@@ -170,6 +187,9 @@ class ProbeSockets:
         if self._tap is not None:
             self._tap.close()
             self._tap = None
+        if self._frame_tap is not None:
+            self._frame_tap.close()
+            self._frame_tap = None
         if self._mappings is not None:
             self._mappings.close()
             self._mappings = None
