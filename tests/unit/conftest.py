@@ -68,6 +68,7 @@ _TIMEOUTS: Final = {
     "worker.network.kvstore.stores.consul": "CALL_S",
     "worker.network.policy.archive": "_CLOSE_S",
     "worker.node": "JOIN_TIMEOUT_S",
+    "worker.orchestrator.docker.data_root": "_TIMEOUT_S",
     "worker.orchestrator.attachments": "_CALL_S",
     "worker.orchestrator.docker.containers": "_LOG_TIMEOUT_S _TIMEOUT_S EXECUTION_TIMEOUT_S",
     "worker.orchestrator.docker.logs": "_IDLE_S",

@@ -10,7 +10,7 @@ import threading
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from tests.timeouts import TIMEOUT_S
@@ -19,6 +19,7 @@ from tests.unit.worker.test_worker_local import Host
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.system import disk, stalls
 from swarmnet.worker.orchestrator import host_health
+from swarmnet.worker.orchestrator.docker import data_root
 
 
 @pytest.fixture
@@ -90,6 +91,42 @@ async def test_stalled_write_raises_the_condition_until_it_returns(config, monke
         assert health.is_stalled
         thaw.set()
         await until(lambda: not health.fault)
+
+
+@pytest.fixture
+def engine(tmp_path, monkeypatch, space):
+    """An engine whose data root is on another disk, with its own `space`."""
+    (tmp_path / "docker/containers").mkdir(parents=True)
+    made = SimpleNamespace(root=tmp_path / "docker", space=SimpleNamespace(**vars(space)))
+    made.ask = AsyncMock(return_value=made.root)
+    monkeypatch.setattr(data_root, "ask_data_root", made.ask)
+    monkeypatch.setattr(os, "statvfs", lambda folder: made.space if folder == made.root else space)
+    return made
+
+
+async def test_engines_data_root_warns_and_raises_the_condition_although_the_engine_falls_silent(
+    config, engine
+):
+    async with watching(config) as (health, until):
+        engine.space.f_bavail = 50
+        await until(lambda: health.warning)
+        assert (health.warning, health.fault) == (
+            f"less than 100 MiB are free on the disk of {engine.root}",
+            "",
+        )
+        engine.ask.return_value, engine.space.f_favail = None, 0
+        assert await health.check() == f"the disk of {engine.root} has run out of inodes"
+        assert "docker system df" in health.conditions[0].subject
+        engine.space.f_bavail, engine.space.f_favail = 1000, 9000
+        await until(lambda: not health.conditions and not health.warning)
+
+
+async def test_condition_ends_when_the_engine_moves_to_a_root_that_the_worker_cannot_see(config, engine):
+    engine.space.f_favail = 0
+    async with watching(config) as (health, until):
+        await until(lambda: health.conditions)
+        engine.ask.return_value = engine.root / "elsewhere"
+        await until(lambda: not health.conditions)
 
 
 async def test_condition_outlasts_one_good_probe_but_excuses_no_failed_start(config, space, monkeypatch):

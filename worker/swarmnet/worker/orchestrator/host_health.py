@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum, auto
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -25,6 +26,8 @@ from swarmnet.worker.orchestrator.host_probes import Cause, Fault
 
 _POLL_S: Final = 5.0
 _POLLS_PER_WRITE: Final = 3
+_POLLS_PER_ROOT_QUERY: Final = 60
+"""The engine starts processes to answer, and its root changes only when it restarts."""
 _RECOVERY_S: Final = 4.0
 """How long the probes must succeed before a fault ends, which takes two polls."""
 _MARGIN: Final = 1.1
@@ -60,6 +63,30 @@ class _Depth(IntEnum):
     LAUNCH = auto()
 
 
+class _EngineRoot:
+    """The data root of the engine that runs this node's containers."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.low: dict[Cause, str] = {}
+        self._thread = DiskThread(folder, stalls.STALL_S)
+
+    async def probe(self, *, writes: bool, recovering: bool) -> Fault | None:
+        """Update `low`, and return the disk's fault, if any."""
+        try:
+            await self._thread.run(partial(self._examine, writes=writes, recovering=recovering))
+        except OSError as error:
+            return host_probes.fault_of_engine_root(error, self.folder)
+        return None
+
+    def _examine(self, *, writes: bool, recovering: bool) -> None:
+        if not host_probes.is_engine_root(self.folder):
+            self.low = {}
+            return
+        self.low = _shortages(self.folder, was_low=bool(self.low))
+        host_probes.probe_state_directory(self.folder, writes=writes, recovering=recovering)
+
+
 class ProbedHealth(HostHealth):
     """The verdict of the host's probes. `changed` is called when `conditions` or `warning` change."""
 
@@ -75,6 +102,7 @@ class ProbedHealth(HostHealth):
         self._low: dict[Cause, str] = {}
         """The limit that space, inodes or both have fallen below."""
         self._largest = ""
+        self._engine_root: _EngineRoot | None = None
         self._shortage_changed = asyncio.Event()
         self.conditions: list[types.NodeCondition] = []
         self.warning = ""
@@ -101,6 +129,8 @@ class ProbedHealth(HostHealth):
         """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow_largest())
+            if self._config.docker_host and not self._config.network_only:
+                group.create_task(self._follow_engine_root())
             for count in itertools.count():
                 async with self._probing:
                     await self._probe(self._depth_of_poll(count, is_suspect=is_suspect()))
@@ -118,6 +148,9 @@ class ProbedHealth(HostHealth):
         before, config = (self._low, self._fault), self._config
         try:
             self._low, found = await self._thread.run(partial(self._examine_disks, depth))
+            if found is None and self._engine_root is not None:
+                writes, recovering = depth >= _Depth.WRITE, self._fault is not None
+                found = await self._engine_root.probe(writes=writes, recovering=recovering)
             if found is None and depth is _Depth.LAUNCH and self._needs_shims:
                 found = await DiskThread(config.state_dir, math.inf).run(host_probes.try_launch)
         except OSError as error:
@@ -132,17 +165,13 @@ class ProbedHealth(HostHealth):
                 self._fault = None
         if (self._low, self._fault) != before:
             self._shortage_changed.set()
-            self._publish()
+        self._publish()
         return found.reason if found else ""
 
     def _examine_disks(self, depth: _Depth) -> tuple[dict[Cause, str], Fault | None]:
         """Return the next `_low`, and the first fault of the state and run directories. Blocks."""
-        folder, low = self._config.state_dir, {}
-        room, inodes, margin = disk.room(folder), disk.inodes(folder), _MARGIN if self._low else 1.0
-        if inodes.free < inodes.low * margin:
-            low[Cause.INODES] = f"fewer than {inodes.low} inodes"
-        if room.free_bytes < room.low_bytes * margin and not inodes.are_used_up:
-            low[Cause.SPACE] = f"less than {room.low_bytes >> 20} MiB"
+        folder = self._config.state_dir
+        low = _shortages(folder, was_low=bool(self._low))
         try:
             if not self._config.network_only:
                 writes, recovering = depth >= _Depth.WRITE, self._fault is not None
@@ -152,6 +181,19 @@ class ProbedHealth(HostHealth):
         except OSError as error:
             return low, host_probes.fault_of(error, folder)
         return low, None
+
+    async def _follow_engine_root(self) -> None:
+        """Keep `_engine_root` current. An engine that is silent, perhaps for its disk, keeps its last one."""
+        from swarmnet.worker.orchestrator.docker.data_root import ask_data_root  # late: it costs 20 MiB
+
+        for count in itertools.count():
+            known = self._engine_root
+            is_being_repaired = self.fault or self.warning  # perhaps by moving the root
+            if known is None or is_being_repaired or count % _POLLS_PER_ROOT_QUERY == 0:
+                folder = await ask_data_root(self._config.docker_host)
+                if folder is not None and (known is None or folder != known.folder):
+                    self._engine_root = _EngineRoot(folder)
+            await asyncio.sleep(until_tick_s(_POLL_S))
 
     async def _follow_largest(self) -> None:
         """Keep `_largest` current while the disk is short. The search is slow, so no report waits for it."""
@@ -172,9 +214,10 @@ class ProbedHealth(HostHealth):
         before, self.conditions, self.warning = (self.conditions, self.warning), [], ""
         largest = self._largest and f"largest task or volume is {self._largest}"
         if self._low:
-            limits = " and ".join(self._low.values())
-            self.warning = f"{limits} are free on the disk of {self._config.state_dir}"
+            self.warning = _describe_shortages(self._low, self._config.state_dir)
             self.warning += largest and f", where the {largest}"
+        elif (root := self._engine_root) is not None and root.low:
+            self.warning = _describe_shortages(root.low, root.folder)
         if (fault := self._fault) is not None:
             remedy = (
                 f"{fault.remedy} The {largest}." if largest and fault.cause in self._low else fault.remedy
@@ -183,3 +226,17 @@ class ProbedHealth(HostHealth):
             self.conditions = [types.NodeCondition(kind=kind, subject=f"{fault.reason}\n{remedy}")]
         if (self.conditions, self.warning) != before:
             self._changed()
+
+
+def _shortages(folder: Path, *, was_low: bool) -> dict[Cause, str]:
+    """Return the limit that a disk's space, inodes or both have fallen below. Blocks."""
+    room, inodes, margin, low = disk.room(folder), disk.inodes(folder), _MARGIN if was_low else 1.0, {}
+    if inodes.free < inodes.low * margin:
+        low[Cause.INODES] = f"fewer than {inodes.low} inodes"
+    if room.free_bytes < room.low_bytes * margin and not inodes.are_used_up:
+        low[Cause.SPACE] = f"less than {room.low_bytes >> 20} MiB"
+    return low
+
+
+def _describe_shortages(low: dict[Cause, str], folder: Path) -> str:
+    return f"{' and '.join(low.values())} are free on the disk of {folder}"

@@ -55,6 +55,22 @@ def fault_of(error: OSError, folder: Path) -> Fault:
     return Fault(cause, *disk.diagnose(error, folder))
 
 
+def fault_of_engine_root(error: OSError, folder: Path) -> Fault:
+    """Return the fault that a probe's error in an engine's data root stands for."""
+    fault = fault_of(error, folder)
+    if fault.cause in (Cause.SPACE, Cause.INODES):
+        return fault._replace(remedy=f"{fault.remedy} It is Docker's data root: see `docker system df`.")
+    return fault
+
+
+def is_engine_root(folder: Path) -> bool:
+    """Report whether the path leads this worker to the engine's files. In a container it may not."""
+    try:
+        return (folder / "containers").is_dir()
+    except PermissionError:
+        return False
+
+
 def probe_state_directory(folder: Path, *, writes: bool, recovering: bool) -> None:
     """Raise OSError if a task's files could not be created. Without `writes`, a healthy disk does no I/O."""
     # Even for a missing name, this fails on a read-only file system and waits on a frozen one.
