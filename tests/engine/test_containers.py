@@ -22,9 +22,9 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.worker.orchestrator.docker.client import Engine as Client
 from swarmnet.worker.orchestrator.docker.containers import EngineContainers
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
-from swarmnet.worker.orchestrator.local_restarts.shared_storage import SharedStorage
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.usage import read_usage
+from swarmnet.worker.orchestrator.storage_probe import StorageProbe
 from swarmnet.worker.orchestrator.supervisor import Supervisor
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
@@ -184,12 +184,18 @@ async def test_volumes_of_other_programs_are_reported_if_they_are_named_and_on_d
 
 
 async def test_engines_definition_of_a_volume_decides_whether_it_is_shared(bench: Bench) -> None:
-    kinds = ["db"], ["--opt=type=nfs", "--opt=device=:/export", "db-on-server"]
-    made = [bench.engine.docker("volume", "create", *each).strip() for each in kinds]
-    storage = SharedStorage(lambda _, mount: bench.backend.volumes.resolve(mount))
-    found = [await storage.find(types.Task(spec={"mounts": [{"source": e, "target": "/d"}]})) for e in made]
-    bench.engine.docker("volume", "rm", *made)
-    assert found == ["", "/d is on shared storage (nfs)"]
+    kinds = {
+        "db": [],
+        "db-on-server": ["--opt=type=nfs", "--opt=device=:/export"],
+        "db-in-memory": ["--opt=type=tmpfs", "--opt=device=tmpfs"],
+    }
+    for name, options in kinds.items():
+        bench.engine.docker("volume", "create", *options, name)
+    probe = StorageProbe(lambda name, _: bench.backend.volumes.backing(name), lambda _: True)
+    found = [(await probe.examine("", types.Mount(source=name))).storage for name in kinds]
+    bench.engine.docker("volume", "rm", *kinds)
+    assert found == [types.STORAGE_OWN, types.STORAGE_SHARED, types.STORAGE_TRANSIENT]
+    assert await bench.backend.volumes.backing("db") is None
 
 
 async def test_private_image_needs_registry_auth(bench: Bench) -> None:

@@ -30,6 +30,11 @@ class Host:
     processes: dict[str, types.Task] = field(default_factory=dict)
     results: dict[str, TaskStatus] = field(default_factory=dict)
     volumes: list[types.VolumeCopy] = field(default_factory=list)
+    records: types.VolumeReport = field(default_factory=types.VolumeReport)
+    shared: set[str] = field(default_factory=set)
+    """The sources of the mounts that are on shared storage here."""
+    lingering: set[str] = field(default_factory=set)
+    """The ids of the tasks that take their time to stop."""
 
     starts_as: int = RUNNING
     """The state that its tasks reach."""
@@ -40,6 +45,17 @@ class Host:
         self.processes.pop(task_id, None)
         self.unkillable.discard(task_id)
         self.results[task_id] = TaskStatus(task_id=task_id, state=state, **fields)
+
+    def examine(self, task):
+        return {
+            index: types.STORAGE_SHARED if mount.source in self.shared else types.STORAGE_OWN
+            for index, mount in enumerate(task.spec.mounts)
+        }
+
+    def lose_volumes(self):
+        """Delete the volumes as another program would."""
+        self.records = records.updated(self.records, (), [])
+        self.volumes = list(self.records.copies)
 
     def reboot(self):
         for task_id in list(self.processes):
@@ -77,7 +93,7 @@ class World:
         assigned = {} if node.drained_by_force else self.state.get_index(Placement).tasks_on(node.meta.id)
         wanted = {id_: task for id_, task in assigned.items() if task.desired_state == RUNNING}
         for id_ in [*host.processes, *assigned]:
-            if id_ not in wanted and id_ not in host.results and id_ not in host.unkillable:
+            if id_ not in wanted and id_ not in host.results and id_ not in host.unkillable | host.lingering:
                 host.end(id_, types.TASK_STATE_SHUTDOWN)
         stuck = {(host.processes[id_].service_id, host.processes[id_].slot) for id_ in host.unkillable}
         waiting = {id_ for id_, e in wanted.items() if (e.service_id, e.slot) in stuck} - {
@@ -113,8 +129,13 @@ class World:
             update_rules(self.state, task)
         created = {records.Key(volume, False) for task in tasks for volume in local_volumes(task.spec)}
         found = created.union(map(records.key_of, host.volumes))
-        host.volumes = records.updated(host.volumes, found, [(each, False) for each in tasks])
-        if (report := records.report(host.volumes)) != node.capabilities.volumes:
+        known = types.VolumeReport(
+            copies=host.volumes, missing=host.records.missing, mounts=host.records.mounts
+        )
+        scanned = records.updated(known, found, [records.Started(e, False, host.examine(e)) for e in tasks])
+        running = filter(None, (records.running_slot(each, scanned) for each in tasks))
+        host.volumes, host.records = list(scanned.copies), records.with_running(scanned, running)
+        if (report := records.report(host.records)) != node.capabilities.volumes:
             node.capabilities.volumes.CopyFrom(report)
             local.commit(self.state, lambda t: t.put(node), self.now)
 

@@ -142,6 +142,7 @@ REVIEWED: Final = {
         "Another node has joined as",
     ): "Only if it is the same host, which keeps its volumes. `node rm` names those that it lacks.",
     ("core/orchestrator/slots/machine.py", "the service is stateful"): "The message names the loss of data.",
+    ("core/orchestrator/slots/volumes/exclusive.py", ". Bring that node"): "Only for a host that is off.",
     ("manager/control/networks.py", "Try again when that node"): "Only for a worker that is down and lost.",
     ("cli/commands/node.py", "The worker of {} stays"): "The manager is out of Raft, or `node rm` refuses.",
     ("cli/commands/swarm/command.py", "conflicting options"): "Only names the option that was given.",

@@ -16,7 +16,6 @@ from swarmnet.api.v1.types_pb2 import TASK_STATE_RUNNING as RUNNING
 from swarmnet.core.orchestrator.leader_contact import Alone, Connected, Refused, Unconfirmed
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.assignment import needed_images
-from swarmnet.worker.orchestrator.local_restarts import shared_storage
 from swarmnet.worker.orchestrator.local_restarts.history import History
 from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
 from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
@@ -287,47 +286,6 @@ def test_image_of_an_outdated_task_is_kept_for_its_restart():
     tasks = [task(spec={"image": "app:1"})]
     assignment = dispatcher.Assignment(tasks=tasks, kept_images=["app:3"], has_kept_images=True)
     assert needed_images(assignment) == {"app:1", "app:3"}
-
-
-def bind(source, **fields):
-    return types.Mount(type=types.MOUNT_TYPE_BIND, source=source, target="/d", **fields)
-
-
-def volume(name="v", driver="", **options):
-    kind = types.MOUNT_TYPE_VOLUME
-    return types.Mount(type=kind, source=name, target="/d", volume_driver=driver, volume_options=options)
-
-
-@pytest.mark.parametrize(
-    ("mount", "kind"),
-    [
-        (bind("/x/nas-copy"), ""),
-        (bind("/x/nas/db"), "nfs4"),
-        (bind("/x/nas/db", read_only=True), ""),
-        (bind("/x/nas/cache"), ""),
-        (bind("/x"), "nfs4"),
-        (bind("link"), "nfs4"),
-        (bind("/y/a b"), "fuse.glusterfs"),
-        (volume(), ""),
-        (volume(type="tmpfs", device="tmpfs"), ""),
-        (volume(type="cifs", device="//nas/db"), "cifs"),
-        (volume(type="none", o="rw,bind", device="/x/nas"), "nfs4"),
-        (volume(driver="ebs"), "volume plugin ebs"),
-        (volume("made-by-hand"), "nfs"),
-    ],
-)
-async def test_shared_storage_is_found(monkeypatch, tmp_path, mount, kind):
-    kinds = {"/": "ext4", "/x/nas": "nfs4", "/x/nas/cache": "xfs", r"/y/a\040b": "fuse.glusterfs"}
-    table = [f"2 1 0:1 / {point} rw shared:1 - {each} device rw\n" for point, each in kinds.items()]
-    monkeypatch.setattr(shared_storage, "mount_table", lambda: table)
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "link").symlink_to("/x/nas/db")
-
-    async def resolve(_, named):
-        return volume(type="nfs") if named.source == "made-by-hand" else bind("/z")
-
-    found = await shared_storage.SharedStorage(resolve).find(types.Task(spec={"mounts": [mount]}))
-    assert found == (kind and f"/d is on shared storage ({kind})")
 
 
 def test_host_fault_uses_no_attempt():

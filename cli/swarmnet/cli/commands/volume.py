@@ -155,17 +155,20 @@ def rm(session: Session, volumes: tuple[str, ...], node: str, force: bool) -> No
     shell_complete=names.nodes,
     help="The node with the current data.",
 )
+@click.option("--empty", is_flag=True, help="Start without the data, which is gone from that node.")
 @click.pass_obj
-def choose(session: Session, name: str, slot: str, node: str) -> None:
+def choose(session: Session, name: str, slot: str, node: str, empty: bool) -> None:
     """Choose the copy of a volume on which a waiting slot starts.
 
     A stateful slot waits if several nodes have its volume and the swarm cannot tell which is current. The
-    other copies are kept.
+    other copies are kept. It also waits if its volume is gone, until you accept an empty one with --empty.
 
     \b
     Example:
       swarmnet volume choose --node w2 data db.1
     """
-    request = control_pb2.ChooseVolumeRequest(ref=name, node=worker_ref(session, node), slot=slot)
+    request = control_pb2.ChooseVolumeRequest(
+        ref=name, node=worker_ref(session, node), slot=slot, empty=empty
+    )
     session.manager.ChooseVolume(request)
     echo(name)

@@ -26,6 +26,10 @@ def is_job(spec: types.ServiceSpec) -> bool:
     return spec.mode in _JOBS
 
 
+def is_single(spec: types.ServiceSpec) -> bool:
+    return spec.mode == types.SERVICE_MODE_REPLICATED and spec.replicas == 1
+
+
 def endless_job_error() -> InvalidArgument:
     return InvalidArgument(
         "a job cannot have the restart condition any: it would never be over", hint="Use on-failure or none."

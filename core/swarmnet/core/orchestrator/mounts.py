@@ -71,15 +71,15 @@ def file_system(mount: types.Mount) -> FileSystem | None:
 
 
 def local_volumes(spec: types.ServiceSpec) -> list[str]:
-    """Return the names of the volumes that keep data on their node's disk for the slot's next task."""
+    """Return the names of the volumes that tie a slot to its node, unless its worker finds them shared."""
     return sorted({each.source for each in local_mounts(spec)})
 
 
 def local_mounts(spec: types.ServiceSpec) -> list[types.Mount]:
-    return [each for each in spec.mounts[:] if _is_local_volume(each)]
+    return [each for each in spec.mounts[:] if is_local_volume(each)]
 
 
-def _is_local_volume(mount: types.Mount) -> bool:
+def is_local_volume(mount: types.Mount) -> bool:
     return (
         mount.type == types.MOUNT_TYPE_VOLUME
         and bool(mount.source)

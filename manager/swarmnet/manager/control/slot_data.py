@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.modes import is_job, is_single
 from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.destination import Destination, Destinations
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
+from swarmnet.core.orchestrator.slots.volumes.expected import last_without_data
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
 from swarmnet.core.orchestrator.slots.volumes.names import slot_task
-from swarmnet.core.orchestrator.slots.volumes.search import is_single
 from swarmnet.core.orchestrator.task_display import describe_left_behind, return_advice
 from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_running, is_wanted
@@ -38,25 +38,28 @@ def waiting_slots(state: State, service: types.Service, now: float) -> Iterator[
             node_id = found.node_id if isinstance(found, Destination) and found.advice else ""
         if node_id:
             placed = types.Task(service_id=task.service_id, slot=task.slot, node_id=node_id, spec=task.spec)
-            volumes = expand_names(state, placed, local_volumes(task.spec))
+            volumes = expand_names(state, placed, local_volumes(state.get_index(Homes).own_part(task).spec))
             yield control.SlotOnNode(slot=task.slot, node_id=node_id, volumes=volumes)
 
 
 def volume_waits(state: State, view: control.ServiceView) -> list[str]:
     """Return why the first few slots wait because of their volumes, except those in `view.waiting`."""
-    known, pending = (
-        {e.slot for e in view.waiting},
-        state.get_index(Placement).unplaced_of(view.service.meta.id),
-    )
-    waiting = (
-        e for e in pending.values() if e.slot not in known and reason_of(e) == types.TASK_REASON_VOLUME
-    )
+    known, placement = {e.slot for e in view.waiting}, state.get_index(Placement)
+    pending = (e for e in placement.unplaced_of(view.service.meta.id).values() if e.slot not in known)
+    waiting = filter(None, (_volume_wait(task, placement.in_slot(task)) for task in pending))
     return [f"{SlotName(each.spec.name, each.slot)}: {each.message}" for each in islice(waiting, _MAX_WAITS)]
+
+
+def _volume_wait(pending: types.Task, in_slot: Sequence[types.Task]) -> types.Task | None:
+    """Return the task that says why a slot waits for data: the pending one, or one that did not find it."""
+    return pending if reason_of(pending) == types.TASK_REASON_VOLUME else last_without_data(in_slot)
 
 
 def stale_readers(state: State, service: types.Service, now: float) -> Iterator[control.SlotOnNode]:
     """Yield where a single replica that only reads should be, if its volumes' writer is on another node."""
-    mounts = local_mounts(service.spec)
+    if not service.spec.mounts:
+        return
+    mounts = local_mounts(state.get_index(Homes).own_part(slot_task(service, 1)).spec)
     if not (mounts and is_single(service.spec) and all(each.read_only for each in mounts)):
         return
     destinations, task = Destinations(Transaction(state), now), slot_task(service, 1)

@@ -196,6 +196,7 @@ def register(
     changed.capabilities.CopyFrom(hello.capabilities)
     if node.volumes_awaited:  # its first assignment will stop the tasks that the recovered state lacks
         changed.volumes_awaited, changed.recovered_in_use[:] = False, hello.volumes_in_use
+        changed.recovered_running.extend(hello.capabilities.volumes.running)
     changed.state = types.NODE_STATE_READY
     set_node_message(changed, "")
     changed.stand_in_node_id = ""

@@ -31,6 +31,7 @@ from swarmnet.core.network.keys.rotation import terms_of
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes
+from swarmnet.core.orchestrator.storage import writable_mounts
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Applied, State, Transaction
@@ -85,7 +86,7 @@ def become_only_manager(
     mark_keys_stale(transaction)
     forget_last_networks(transaction)
     _mark_running_tasks(transaction)
-    _await_volumes(transaction)
+    _await_volumes(transaction, now)
     change(transaction)
     replace_endpoint_key(transaction, now, older_state=True)
     period_s = terms_of(transaction.cluster()).period_s
@@ -99,21 +100,26 @@ def become_only_manager(
     state.get_index(Homes).mark_recovered()
 
 
-def _await_volumes(transaction: Transaction) -> None:
+def _await_volumes(transaction: Transaction, now: float) -> None:
     """Mark the workers' reports of their volumes as outdated."""
     for node in transaction.scan(types.Node):
         if node.role == types.ROLE_WORKER:
             changed = transaction.edit(node)
             changed.volumes_awaited = not node.capabilities.network_only
             changed.ClearField("recovered_in_use")
+            changed.ClearField("recovered_running")
+            changed.recovered_at.CopyFrom(stamp(now))
             transaction.put(changed)
 
 
 def _mark_running_tasks(transaction: Transaction) -> None:
     """Tell workers which tasks have started, since they may have ended and forgotten them by now."""
     for task in transaction.scan(types.Task):
-        # One that was about to start could otherwise do so on a copy that its slot has left since.
-        may_have_moved = is_on_node(task) and local_volumes(task.spec)
+        # One that was about to start could otherwise do so on a copy that its slot has left since, or
+        # beside its slot's later task.
+        spec = (transaction.peek(types.Service, task.service_id) or task).spec
+        is_guarded = spec.stateful and writable_mounts(task.spec)
+        may_have_moved = is_on_node(task) and (local_volumes(task.spec) or is_guarded)
         if (
             task.service_id
             and (task.state == types.TASK_STATE_RUNNING or may_have_moved)

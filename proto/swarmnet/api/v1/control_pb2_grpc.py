@@ -912,8 +912,9 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ChooseVolume(self, request, context):
-        """Lets a slot that waits between several copies of a volume start on one. No copy is changed. Fails with
-        FAILED_PRECONDITION unless the slot waits for such a choice, or has that copy already. Since 0.7.0.
+        """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
+        empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
+        that copy already. Since 0.7.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

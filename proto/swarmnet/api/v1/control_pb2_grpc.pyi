@@ -257,8 +257,9 @@ class ControlStub:
     RemoveVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.VolumeRequest, _control_pb2.RemoveResponse]
     """Removes a volume and its contents. Fails with FAILED_PRECONDITION (reason IN_USE) while a task uses it."""
     ChooseVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ChooseVolumeRequest, _control_pb2.ChooseVolumeResponse]
-    """Lets a slot that waits between several copies of a volume start on one. No copy is changed. Fails with
-    FAILED_PRECONDITION unless the slot waits for such a choice, or has that copy already. Since 0.7.0.
+    """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
+    empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
+    that copy already. Since 0.7.0.
     """
     ListImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]
     """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
@@ -575,8 +576,9 @@ class ControlAsyncStub(ControlStub):
     RemoveVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.VolumeRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
     """Removes a volume and its contents. Fails with FAILED_PRECONDITION (reason IN_USE) while a task uses it."""
     ChooseVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ChooseVolumeRequest, _control_pb2.ChooseVolumeResponse]  # type: ignore[assignment]
-    """Lets a slot that waits between several copies of a volume start on one. No copy is changed. Fails with
-    FAILED_PRECONDITION unless the slot waits for such a choice, or has that copy already. Since 0.7.0.
+    """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
+    empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
+    that copy already. Since 0.7.0.
     """
     ListImages: _aio.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]  # type: ignore[assignment]
     """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
@@ -1232,8 +1234,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ChooseVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ChooseVolumeResponse, _abc.Awaitable[_control_pb2.ChooseVolumeResponse]]:
-        """Lets a slot that waits between several copies of a volume start on one. No copy is changed. Fails with
-        FAILED_PRECONDITION unless the slot waits for such a choice, or has that copy already. Since 0.7.0.
+        """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
+        empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
+        that copy already. Since 0.7.0.
         """
 
     @_abc_1.abstractmethod

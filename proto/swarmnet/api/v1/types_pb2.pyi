@@ -192,6 +192,38 @@ TRANSPORT_ESP_IN_UDP: Transport.ValueType  # 3
 TRANSPORT_GOSSIP: Transport.ValueType  # 4
 Global___Transport: _TypeAlias = Transport  # noqa: Y015
 
+class _Storage:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _StorageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Storage.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    STORAGE_UNSPECIFIED: _Storage.ValueType  # 0
+    """not examined, as by workers before 0.8.0"""
+    STORAGE_OWN: _Storage.ValueType  # 1
+    """only this node has the data"""
+    STORAGE_SHARED: _Storage.ValueType  # 2
+    """a file server, a cluster file system or a global volume plugin"""
+    STORAGE_UNCERTAIN: _Storage.ValueType  # 3
+    """it may be either"""
+    STORAGE_TRANSIENT: _Storage.ValueType  # 4
+    """it keeps no data, like a volume in memory or a socket"""
+
+class Storage(_Storage, metaclass=_StorageEnumTypeWrapper):
+    """What a worker has found behind a mount."""
+
+STORAGE_UNSPECIFIED: Storage.ValueType  # 0
+"""not examined, as by workers before 0.8.0"""
+STORAGE_OWN: Storage.ValueType  # 1
+"""only this node has the data"""
+STORAGE_SHARED: Storage.ValueType  # 2
+"""a file server, a cluster file system or a global volume plugin"""
+STORAGE_UNCERTAIN: Storage.ValueType  # 3
+"""it may be either"""
+STORAGE_TRANSIENT: Storage.ValueType  # 4
+"""it keeps no data, like a volume in memory or a socket"""
+Global___Storage: _TypeAlias = Storage  # noqa: Y015
+
 class _Departure:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -502,7 +534,7 @@ class _TaskReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskReason
     TASK_REASON_STARTING: _TaskReason.ValueType  # 4
     """PREPARING: its process runs, but has not passed its health check"""
     TASK_REASON_VOLUME: _TaskReason.ValueType  # 5
-    """PENDING: it waits because of a local volume. Since 0.7.0"""
+    """PENDING: it waits because of its storage. REJECTED: its node lacks `expected_data`. Since 0.7.0"""
     TASK_REASON_ADDRESS: _TaskReason.ValueType  # 6
     """NEW: it cannot get an address on one of its networks. Since 0.7.0"""
     TASK_REASON_NO_NODE: _TaskReason.ValueType  # 7
@@ -521,7 +553,7 @@ TASK_REASON_PULLING: TaskReason.ValueType  # 3
 TASK_REASON_STARTING: TaskReason.ValueType  # 4
 """PREPARING: its process runs, but has not passed its health check"""
 TASK_REASON_VOLUME: TaskReason.ValueType  # 5
-"""PENDING: it waits because of a local volume. Since 0.7.0"""
+"""PENDING: it waits because of its storage. REJECTED: its node lacks `expected_data`. Since 0.7.0"""
 TASK_REASON_ADDRESS: TaskReason.ValueType  # 6
 """NEW: it cannot get an address on one of its networks. Since 0.7.0"""
 TASK_REASON_NO_NODE: TaskReason.ValueType  # 7
@@ -1308,29 +1340,111 @@ Global___NodeCapabilities: _TypeAlias = NodeCapabilities  # noqa: Y015
 
 @_typing.final
 class VolumeReport(_message.Message):
-    """A worker's named local volumes, as far as they fit into 24 KiB."""
+    """A worker's storage. `copies` is limited to 24 KiB, and the other lists together to 12 KiB."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     COPIES_FIELD_NUMBER: _builtins.int
     OMITTED_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    MOUNTS_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
     omitted: _builtins.int
-    """the number of those that did not fit"""
+    """the number of `copies` and `running` slots that did not fit"""
     @_builtins.property
-    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]: ...
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]:
+        """the named volumes of the driver `local`"""
+
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]:
+        """The volumes that slots wrote to, and that have vanished without RemoveVolume. Since 0.8.0"""
+
+    @_builtins.property
+    def mounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]:
+        """What tasks write to, except plain volumes on the node's disk. `name` is a *location*: a digest of the host
+        directory, the server's export or the volume's name. Since 0.8.0
+        """
+
+    @_builtins.property
+    def running(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunningSlot]:
+        """the stateful tasks that write to `mounts`. Since 0.8.0"""
+
     def __init__(
         self,
         *,
         copies: _abc.Iterable[Global___VolumeCopy] | None = ...,
         omitted: _builtins.int = ...,
+        missing: _abc.Iterable[Global___VolumeCopy] | None = ...,
+        mounts: _abc.Iterable[Global___VolumeCopy] | None = ...,
+        running: _abc.Iterable[Global___RunningSlot] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "omitted", b"omitted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "missing", b"missing", "mounts", b"mounts", "omitted", b"omitted", "running", b"running"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VolumeReport: _TypeAlias = VolumeReport  # noqa: Y015
+
+@_typing.final
+class RunningSlot(_message.Message):
+    """A stateful slot's task that may have processes on a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    LOCATIONS_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    service_id: _builtins.str
+    slot: _builtins.int
+    """0 for a global service"""
+    @_builtins.property
+    def locations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """names in VolumeReport.mounts"""
+
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        service_id: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        locations: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["locations", b"locations", "service_id", b"service_id", "slot", b"slot", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunningSlot: _TypeAlias = RunningSlot  # noqa: Y015
+
+@_typing.final
+class ExpectedData(_message.Message):
+    """Data that a task must find in one of its mounts. Otherwise its worker rejects it, with `host_fault`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MOUNT_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
+    mount: _builtins.int
+    """index in ServiceSpec.mounts"""
+    shared: _builtins.bool
+    """an empty directory on the node's own disk does not count"""
+    def __init__(
+        self,
+        *,
+        mount: _builtins.int = ...,
+        shared: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mount", b"mount", "shared", b"shared"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpectedData: _TypeAlias = ExpectedData  # noqa: Y015
 
 @_typing.final
 class VolumeCopy(_message.Message):
@@ -1342,11 +1456,14 @@ class VolumeCopy(_message.Message):
     DOCKER_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     BOUND_FIELD_NUMBER: _builtins.int
+    STORAGE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     docker: _builtins.bool
     """it belongs to the node's Docker engine, not to process tasks"""
     bound: _builtins.bool
     """it is another directory of the host (o=bind)"""
+    storage: Global___Storage.ValueType
+    """as last found for a task that used it. Since 0.8.0"""
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeUser]:
         """the slots that last wrote to it, without jobs; at most 16"""
@@ -1358,10 +1475,11 @@ class VolumeCopy(_message.Message):
         docker: _builtins.bool = ...,
         users: _abc.Iterable[Global___VolumeUser] | None = ...,
         bound: _builtins.bool = ...,
+        storage: Global___Storage.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bound", b"bound", "docker", b"docker", "name", b"name", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bound", b"bound", "docker", b"docker", "name", b"name", "storage", b"storage", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1553,6 +1671,8 @@ class Node(_message.Message):
     LAST_NETWORKS_FIELD_NUMBER: _builtins.int
     VOLUMES_AWAITED_FIELD_NUMBER: _builtins.int
     RECOVERED_IN_USE_FIELD_NUMBER: _builtins.int
+    RECOVERED_RUNNING_FIELD_NUMBER: _builtins.int
+    RECOVERED_AT_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     hostname: _builtins.str
     index: _builtins.int
@@ -1647,6 +1767,14 @@ class Node(_message.Message):
     def recovered_in_use(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """worker: Hello.volumes_in_use when it first connected after that"""
 
+    @_builtins.property
+    def recovered_running(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunningSlot]:
+        """worker: VolumeReport.running at that time. Since 0.8.0"""
+
+    @_builtins.property
+    def recovered_at(self) -> _timestamp_pb2.Timestamp:
+        """worker: when `volumes_awaited` was set. Since 0.8.0"""
+
     def __init__(
         self,
         *,
@@ -1691,10 +1819,12 @@ class Node(_message.Message):
         last_networks: Global___LastNetworks | None = ...,
         volumes_awaited: _builtins.bool = ...,
         recovered_in_use: _abc.Iterable[_builtins.str] | None = ...,
+        recovered_running: _abc.Iterable[Global___RunningSlot] | None = ...,
+        recovered_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "last_networks", b"last_networks", "meta", b"meta"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "last_networks", b"last_networks", "meta", b"meta", "recovered_at", b"recovered_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "last_networks", b"last_networks", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "recovered_in_use", b"recovered_in_use", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed", "volumes_awaited", b"volumes_awaited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "last_networks", b"last_networks", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "recovered_at", b"recovered_at", "recovered_in_use", b"recovered_in_use", "recovered_running", b"recovered_running", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed", "volumes_awaited", b"volumes_awaited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3594,6 +3724,8 @@ class Task(_message.Message):
     UNKILLABLE_FIELD_NUMBER: _builtins.int
     EVICTION_WAIT_FIELD_NUMBER: _builtins.int
     EVICTION_WAIT_IS_QUORUM_FIELD_NUMBER: _builtins.int
+    EXPECTED_DATA_FIELD_NUMBER: _builtins.int
+    ACCEPTS_EMPTY_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -3644,6 +3776,8 @@ class Task(_message.Message):
     """while a stateful task is evicted and should run: why it may not stop yet. Since 0.7.0"""
     eviction_wait_is_quorum: _builtins.bool
     """with `eviction_wait`: other slots of its service are down. Since 0.7.0"""
+    accepts_empty: _builtins.bool
+    """an operator lets it start although its data is gone. Since 0.8.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -3679,6 +3813,10 @@ class Task(_message.Message):
     @_builtins.property
     def local_restarts(self) -> Global___LocalRestarts:
         """unset if there were none. Since 0.7.0"""
+
+    @_builtins.property
+    def expected_data(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpectedData]:
+        """set with its node. Since 0.8.0"""
 
     def __init__(
         self,
@@ -3719,10 +3857,12 @@ class Task(_message.Message):
         unkillable: _builtins.bool = ...,
         eviction_wait: _builtins.str = ...,
         eviction_wait_is_quorum: _builtins.bool = ...,
+        expected_data: _abc.Iterable[Global___ExpectedData] | None = ...,
+        accepts_empty: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "eviction_wait", b"eviction_wait", "eviction_wait_is_quorum", b"eviction_wait_is_quorum", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "host_fault", b"host_fault", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unkillable", b"unkillable", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_empty", b"accepts_empty", "after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "eviction_wait", b"eviction_wait", "eviction_wait_is_quorum", b"eviction_wait_is_quorum", "exit_code", b"exit_code", "expected_data", b"expected_data", "generic_resources", b"generic_resources", "host_fault", b"host_fault", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unkillable", b"unkillable", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,13 +1,13 @@
 """A worker's report of its volumes."""
 
 import asyncio
-from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.volumes_pb2 import VolumesQuestion
+from swarmnet.core.orchestrator.storage import Verdict
 from swarmnet.manager.dispatcher.registration import check_size
 from swarmnet.worker.orchestrator import volume_watch
 from swarmnet.worker.orchestrator.predecessors import Claim
@@ -20,32 +20,60 @@ def task(name, volume="data", *, stateful=True, mode=types.SERVICE_MODE_REPLICAT
     return types.Task(meta={"id": name}, service_id=name, slot=1, spec=spec)
 
 
-async def scan(folder, *tasks, processes=(), engine=(), images=(), state=types.TASK_STATE_RUNNING):
-    """Return the hello of a worker whose scan has changed its report."""
+class Host:
+    """The executors, as far as the watch uses them. `shared` has the sources that are on shared storage."""
 
-    async def volume_names(used, *, docker):
-        return engine if docker else processes or NamedVolumes(folder / "volumes").names(used)
+    def __init__(self, folder, tasks, *, processes=(), engine=(), state=types.TASK_STATE_RUNNING, shared=()):
+        self.names, self.storage, self.volumes = [], self, NamedVolumes(folder / "volumes")
+        self.alive = {e.meta.id: Claim.of(f"{e.spec.name}.1", e.service_id, e.spec) for e in tasks}
+        self._processes, self._engine, self._state, self._shared = processes, engine, state, shared
 
-    claims = {each.meta.id: Claim.of(f"{each.spec.name}.1", each.service_id, each.spec) for each in tasks}
-    executors = SimpleNamespace(
-        names=[],
-        statuses=lambda: dict.fromkeys(claims, dispatcher.TaskStatus(state=state)),
-        claims=lambda: claims,
-        container_ids=lambda: claims if engine else (),
-        volume_names=volume_names,
-    )
-    changed, hello = asyncio.Event(), dispatcher.Hello(capabilities={"images": images})
-    watch = VolumeWatch(folder / "users", executors, changed.set)
+    def claims(self):
+        return self.alive
+
+    def is_alive(self, task_id):
+        return task_id in self.alive
+
+    def statuses(self):
+        return dict.fromkeys(self.alive, dispatcher.TaskStatus(state=self._state))
+
+    def container_ids(self):
+        return self.alive if self._engine else ()
+
+    async def volume_names(self, used, *, docker):
+        return self._engine if docker else self._processes or self.volumes.names(used)
+
+    async def manage_volumes(self, question):
+        (self.volumes.folder / question.remove).rmdir()
+
+    async def examine(self, _task_id, mount):
+        return Verdict(types.STORAGE_SHARED if mount.source in self._shared else types.STORAGE_OWN)
+
+    async def is_empty(self, name, *, docker):
+        return not any((self.volumes.folder / name).iterdir())
+
+
+async def scan(folder, *tasks, images=(), remove="", **host):
+    """Return the hello of a worker that has examined its tasks' mounts and scanned its volumes."""
+    executors, hello = Host(folder, tasks, **host), dispatcher.Hello(capabilities={"images": images})
+    watch = VolumeWatch(folder / "users", executors, lambda: None)
     watch.assigned(tasks)
-    if state == types.TASK_STATE_COMPLETE:
+    if host.get("state") == types.TASK_STATE_COMPLETE:
         watch.assigned([])
     running = asyncio.create_task(watch.run())
-    await changed.wait()
+    for _ in range(10):  # nothing here waits for a thread or a timer
+        await asyncio.sleep(0)
+    if remove:
+        await watch.manage(VolumesQuestion(remove=remove))
     watch.report(hello.capabilities)
     hello.volumes_in_use.extend(watch.in_use(hello.capabilities.volumes))
     running.cancel()
     await asyncio.wait([running])
     return hello
+
+
+def missing(hello):
+    return [each.name for each in hello.capabilities.volumes.missing]
 
 
 def users(hello):
@@ -95,13 +123,67 @@ async def test_report_fits_beside_many_images_and_keeps_stateful_volumes(tmp_pat
 @pytest.mark.parametrize("steps", range(6))
 async def test_watch_stops_although_a_scan_has_just_become_due(tmp_path, monkeypatch, steps):
     monkeypatch.setattr(volume_watch, "_PAUSE_S", 0)
-    executors = SimpleNamespace(
-        names=[], statuses=dict, container_ids=tuple, volume_names=AsyncMock(return_value=[])
-    )
-    watch = VolumeWatch(tmp_path / "users", executors, lambda: None)
+    watch = VolumeWatch(tmp_path / "users", Host(tmp_path, []), lambda: None)
     running = asyncio.create_task(watch.run())
     for count, action in (10, watch.review), (steps, running.cancel), (10, tuple):
         for _ in range(count):
             await asyncio.sleep(0)
         action()
     assert not running.cancel(), "it still runs"
+
+
+async def test_vanished_volume_is_missing_until_it_has_files_or_a_writer(tmp_path):
+    (volume := tmp_path / "volumes/data").mkdir(parents=True)
+    await scan(tmp_path, task("db"))
+    volume.rmdir()
+    assert missing(await scan(tmp_path)) == ["data"]
+    volume.mkdir()
+    job = task("job", mode=types.SERVICE_MODE_REPLICATED_JOB)
+    hello = await scan(tmp_path, job)
+    assert (missing(hello), users(hello)) == (["data"], {})
+    (volume / "rows").touch()
+    hello = await scan(tmp_path, job)
+    assert (missing(hello), users(hello)) == ([], {("data", False): ["db"]})
+    (volume / "rows").unlink()
+    volume.rmdir()
+    await scan(tmp_path)
+    volume.mkdir()
+    assert missing(await scan(tmp_path, task("db"))) == []
+
+
+async def test_removed_volume_is_not_missing(tmp_path):
+    (tmp_path / "volumes/data").mkdir(parents=True)
+    await scan(tmp_path, task("db"))
+    assert (await scan(tmp_path, remove="data")).capabilities.volumes == types.VolumeReport()
+
+
+async def test_report_says_what_each_writable_mount_is_and_who_uses_it(tmp_path):
+    bind = {"type": types.MOUNT_TYPE_BIND}
+    tasks = task("own", "/own", **bind), task("db", "/nas", **bind), task("web", "external", stateful=False)
+    hello = await scan(
+        tmp_path, *tasks, task("reader", "/ro", read_only=True, **bind), shared={"/nas", "external"}
+    )
+    report = hello.capabilities.volumes
+    assert {each.users[0].service: each.storage for each in report.mounts} == {
+        "own": types.STORAGE_OWN,
+        "db": types.STORAGE_SHARED,
+        "web": types.STORAGE_SHARED,
+    }
+    assert [(each.name, each.storage) for each in report.copies] == [("external", types.STORAGE_SHARED)]
+    assert [each.task_id for each in report.running] == ["db", "own"]
+
+
+async def test_stateful_task_is_reported_until_it_has_stopped_also_by_the_next_worker(tmp_path):
+    await scan(tmp_path, db := task("db", "/nas", type=types.MOUNT_TYPE_BIND))
+    host, capabilities = Host(tmp_path, [db]), types.NodeCapabilities()
+    watch = VolumeWatch(tmp_path / "users", host, lambda: watch.report(capabilities))
+    watch.assigned([])
+    watch.report(capabilities)
+    assert [each.task_id for each in capabilities.volumes.running] == ["db"]
+    host.alive.clear()
+    watch.review()
+    assert not capabilities.volumes.running
+    running = asyncio.create_task(watch.run())
+    await asyncio.sleep(0)
+    running.cancel()
+    await asyncio.wait([running])

@@ -82,6 +82,7 @@ class HostFault:
     """The event that the host keeps the run from reaching its command."""
 
     message: str
+    reason: types.TaskReason.ValueType = types.TASK_REASON_UNSPECIFIED
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,8 +185,10 @@ def _after_fault(life: Life, event: Unhealthy | HostFault | Unkillable) -> Life:
     status = copy(life.status)
     status.state, status.reason = max(status.state, types.TASK_STATE_PREPARING), types.TASK_REASON_UNSPECIFIED
     match event:
-        case HostFault(message) if life.is_starting:
-            result = TaskStatus(state=types.TASK_STATE_REJECTED, message=message, host_fault=True)
+        case HostFault(message, reason) if life.is_starting:
+            result = TaskStatus(
+                state=types.TASK_STATE_REJECTED, message=message, reason=reason, host_fault=True
+            )
             if life.phase < Phase.LAUNCHING:
                 return _end(life, result)
             return replace(life, phase=Phase.ABORTING, held=result)

@@ -247,6 +247,9 @@ class Supervisor:
     def _backend_for(self, _spec: TaskSpec, /) -> Backend:
         return self._backends[0]
 
+    async def _missing_data(self, _spec: TaskSpec, /) -> str:
+        return ""
+
     async def _forget_tasks(self, backend: Backend) -> None:
         runs = [run for run in self._runs.values() if run.backend is backend]
         for run in runs:
@@ -357,6 +360,9 @@ class Supervisor:
         if phase is Phase.CREATING and await self._threads.run(shutdown.in_progress, self._state_dir):
             run.explain("waiting for its host to shut down")
             await asyncio.Event().wait()  # until the task or the worker is stopped
+        # The back end would now create an empty volume in place of one that is gone.
+        if phase is Phase.CREATING and run.spec and (missing := await self._missing_data(run.spec)):
+            run.report(HostFault(missing, types.TASK_REASON_VOLUME))
         run.report(phase)
         if run.life.phase is not phase:
             raise FailedPrecondition(lifecycle.NEVER_STARTED)

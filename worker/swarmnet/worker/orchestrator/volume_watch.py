@@ -1,9 +1,9 @@
-"""The worker's report of its volumes. Its file stays when the node leaves a swarm, as the volumes do."""
+"""The worker's report of its storage. Its file stays when the node leaves a swarm, as the volumes do."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -18,8 +18,10 @@ from swarmnet.api.v1.volumes_pb2 import NodeVolumes, VolumesQuestion
 from swarmnet.core.limits import NODE_DESCRIPTION_BYTES
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.slots.volumes import records
+from swarmnet.core.orchestrator.storage import Storage
 from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.host.aio.background_writer import BackgroundWriter
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.orchestrator.executors import Executors
 
@@ -29,6 +31,8 @@ _SCAN_S: Final = 30.0
 """The interval of the scans that find changes by other programs."""
 _PAUSE_S: Final = 0.2
 """The shortest interval. Each changed report costs the managers a write."""
+_LOOK_S: Final = 5.0
+"""How long a scan waits to see whether a missing volume has its files again."""
 _OTHER_HELLO_BYTES: Final = 12 * 1024
 
 
@@ -37,26 +41,28 @@ class VolumeWatch:
 
     def __init__(self, file: Path, executors: Executors, changed: Callable[[], None]) -> None:
         self._executors, self._changed = executors, changed
-        saved = types.VolumeReport()
+        self._records = types.VolumeReport()
         try:
-            saved = types.VolumeReport.FromString(file.read_bytes())
+            self._records = types.VolumeReport.FromString(file.read_bytes())
         except FileNotFoundError:
             pass
         except (OSError, DecodeError) as error:
             log.warning("cannot read which slots last used the volumes", error=str(error))
-        self._records = list(saved.copies)
-        self._writer = BackgroundWriter(partial(replace_file, file), saved.SerializeToString())
+        self._writer = BackgroundWriter(partial(replace_file, file), self._records.SerializeToString())
         self._tasks: list[types.Task] = []
-        self._unscanned: dict[str, tuple[types.Task, bool]] = {}
+        self._unscanned: dict[str, records.Started] = {}
         """The tasks that ran since the last scan, which may be gone by the next."""
+        self._storage: dict[str, dict[int, Storage]] = {}
+        """What each started task's mounts have turned out to be so far, by their index."""
+        self._examinations = Jobs()
         self._seen: object = None
         self._due = asyncio.Event()
         self._scanning = asyncio.Lock()
 
     def report(self, capabilities: types.NodeCapabilities) -> None:
-        """Add the volumes to the capabilities, and leave the hello enough room to name each once more."""
-        room_bytes = (NODE_DESCRIPTION_BYTES - _OTHER_HELLO_BYTES - capabilities.ByteSize()) // 2
-        capabilities.volumes.CopyFrom(records.report(self._records, min(room_bytes, records.REPORT_BYTES)))
+        """Add the storage to the capabilities, and leave room for the rest of a hello."""
+        room_bytes = NODE_DESCRIPTION_BYTES - _OTHER_HELLO_BYTES - capabilities.ByteSize()
+        capabilities.volumes.CopyFrom(records.report(self._records, room_bytes))
 
     def in_use(self, report: types.VolumeReport) -> list[str]:
         """Return the names of the volumes that one of their recorded slots runs on now."""
@@ -66,16 +72,21 @@ class VolumeWatch:
         ]
 
     def assigned(self, tasks: Iterable[types.Task]) -> None:
-        self._tasks = [each for each in tasks if each.spec.mounts and local_volumes(each.spec)]
+        self._tasks = [each for each in tasks if each.service_id and any(e.source for e in each.spec.mounts)]
+        self._storage = {
+            e.meta.id: self._storage[e.meta.id] for e in self._tasks if e.meta.id in self._storage
+        }
         self.review()
 
     def review(self) -> None:
-        """Request a scan if a task with a local volume has changed, or the engine has come or gone."""
+        """Request a scan if a task with mounts has changed, or the engine has come or gone."""
         statuses = self._executors.statuses() if self._tasks else {}
         tasks = [(each.meta.id, each.spec.stateful, statuses.get(each.meta.id)) for each in self._tasks]
-        if (seen := (tasks, self._executors.names)) != self._seen:
+        running = [self._executors.is_alive(each.task_id) for each in self._records.running]
+        if (seen := (tasks, running, self._executors.names)) != self._seen:
             self._seen = seen
             self._unscanned |= self._started()
+            self._keep(self._records)  # a scan may wait for a disk or an engine
             self._due.set()
 
     async def manage(self, question: VolumesQuestion) -> NodeVolumes:
@@ -87,6 +98,7 @@ class VolumeWatch:
 
     async def run(self) -> None:
         try:
+            self._keep(self._records)
             while True:
                 self._due.clear()
                 await self._scan()
@@ -95,29 +107,81 @@ class VolumeWatch:
                     async with asyncio.timeout(_SCAN_S):
                         await self._due.wait()
         finally:
+            await self._examinations.cancel()
             await self._writer.close()
 
     async def _scan(self, removed: str = "") -> None:
         async with self._scanning:
             started, self._unscanned = list((self._unscanned | self._started()).values()), {}
-            known = [each for each in self._records if each.name != removed]
-            used = {each.name for each in known}.union(*(local_volumes(task.spec) for task, _ in started))
-            found = set[records.Key]()
-            for docker in False, True:
-                if (names := await self._executors.volume_names(used, docker=docker)) is None:
-                    names = [each.name for each in known if each.docker == docker]  # silence is no removal
-                found.update(records.Key(name, docker) for name in names)
-            before, self._records = self._records, records.updated(known, found, started)
-            self._writer.keep(types.VolumeReport(copies=self._records).SerializeToString())
-            if self._records != before:
-                self._changed()
+            known = types.VolumeReport(
+                copies=[each for each in self._records.copies if each.name != removed],
+                missing=[each for each in self._records.missing if each.name != removed],
+                mounts=self._records.mounts,
+            )
+            found = await self._list(known, started)
+            found -= await self._still_missing(known, found, started)
+            self._keep(records.updated(known, found, started))
 
-    def _started(self) -> dict[str, tuple[types.Task, bool]]:
+    async def _list(self, known: types.VolumeReport, started: Iterable[records.Started]) -> set[records.Key]:
+        used = {each.name for each in known.copies}.union(*(local_volumes(e.task.spec) for e in started))
+        found = set[records.Key]()
+        for docker in False, True:
+            if (names := await self._executors.volume_names(used, docker=docker)) is None:
+                names = [each.name for each in known.copies if each.docker == docker]  # silence is no removal
+            found.update(records.Key(name, docker) for name in names)
+        return found
+
+    async def _still_missing(
+        self, known: types.VolumeReport, found: Collection[records.Key], started: Iterable[records.Started]
+    ) -> set[records.Key]:
+        """Return the missing volumes that exist again, but only because a guest has created an empty one."""
+        empty = {records.key_of(each) for each in known.missing}.intersection(found)
+        empty -= records.written_volumes(started)
+        for key in sorted(empty):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_LOOK_S):
+                    if not await self._executors.storage.is_empty(key.name, docker=key.docker):
+                        empty.remove(key)
+        return empty
+
+    def _keep(self, scanned: types.VolumeReport) -> None:
+        """Store these records, with the stateful tasks that may have processes now."""
+        before, self._records = self._records, records.with_running(scanned, self._running(scanned))
+        if self._records != before:
+            self._writer.keep(self._records.SerializeToString())
+            self._changed()
+
+    def _running(self, scanned: types.VolumeReport) -> list[types.RunningSlot]:
+        """Return the live stateful tasks, also those that are no longer assigned and are still stopping."""
+        slots = {each.task_id: each for each in self._records.running}
+        for task in self._tasks:
+            slots.pop(task.meta.id, None)
+            if (slot := records.running_slot(task, scanned)) is not None:
+                slots[task.meta.id] = slot
+        alive = self._executors.claims() if slots else {}
+        return [slots[task_id] for task_id in sorted(slots) if task_id in alive]
+
+    def _started(self) -> dict[str, records.Started]:
         statuses, containers = self._executors.statuses(), self._executors.container_ids()
-        started = (
-            each for each in self._tasks if is_wanted(each) and _has_started(statuses.get(each.meta.id))
-        )
-        return {each.meta.id: (each, each.meta.id in containers) for each in started}
+        return {
+            task.meta.id: records.Started(task, task.meta.id in containers, self._storage_of(task))
+            for task in self._tasks
+            if is_wanted(task) and _has_started(statuses.get(task.meta.id))
+        }
+
+    def _storage_of(self, task: types.Task) -> dict[int, Storage]:
+        """Return what is known of a task's mounts. They are examined once it has made them appear."""
+        if task.meta.id not in self._storage:
+            self._storage[task.meta.id] = found = dict[int, Storage]()
+            self._examinations.start(self._examine(task, found))
+        return self._storage[task.meta.id]
+
+    async def _examine(self, task: types.Task, found: dict[int, Storage]) -> None:
+        for index, mount in enumerate(task.spec.mounts):
+            if mount.source and not (mount.read_only and mount.type == types.MOUNT_TYPE_BIND):
+                with suppress(OSError):  # it then counts as it would for a worker that examines nothing
+                    found[index] = (await self._executors.storage.examine(task.meta.id, mount)).storage
+                    self._due.set()
 
 
 def _has_started(status: TaskStatus | None) -> bool:

@@ -30,6 +30,7 @@ from swarmnet.core.network import policy
 from swarmnet.core.network.networks import is_encrypted
 from swarmnet.core.orchestrator.access_changes import describe_network_changes
 from swarmnet.core.orchestrator.fixed_addresses import ignored_warning
+from swarmnet.core.orchestrator.mounts import local_mounts
 
 _LIST_ALL: Final = control.ListRequest()
 _CHECK_TIMEOUT_S: Final = 300.0
@@ -257,14 +258,14 @@ class Deployment:
     ) -> Iterator[_Step]:
         """Yield the updates first, because they may free a port for a new service.
 
-        A new stateful service precedes the other new ones, so that the readers of its volumes follow it.
+        New stateful services come next, and those that only read last, so that readers follow the writers.
         """
         upcoming = [fixed for each in requests for fixed in each.spec.addresses]
         kept = () if self._options.prune else known.keys() - {each.spec.name for each in requests}
         file = types.StackFile(
             omitted=sorted(known[name].meta.id for name in kept if known[name].spec.mounts)
         )
-        for request in sorted(requests, key=lambda e: 0 if e.spec.name in known else 2 - e.spec.stateful):
+        for request in sorted(requests, key=lambda e: 0 if e.spec.name in known else _creation_rank(e.spec)):
             spec = request.spec
             fields: dict[str, Any] = {
                 "spec": spec,
@@ -285,6 +286,13 @@ class Deployment:
                 ref=current.meta.id, resolve_image=self._options.resolve_image, **fields
             )
             yield _Step("update_service", update, f"Updating service {spec.name} (id: {current.meta.id})")
+
+
+def _creation_rank(spec: types.ServiceSpec) -> int:
+    if spec.stateful:
+        return 1
+    mounts = local_mounts(spec)
+    return 3 if mounts and all(each.read_only for each in mounts) else 2
 
 
 def _enforces(step: _Step) -> bool:

@@ -10,11 +10,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.volumes_pb2 import Volume, VolumesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.orchestrator.constraints import allowed
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.destination import Destinations
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
+from swarmnet.core.orchestrator.slots.volumes.expected import last_without_data
 from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
-from swarmnet.core.orchestrator.slots.volumes.names import volumes_on
-from swarmnet.core.orchestrator.slots.volumes.search import Blocked, list_nodes
+from swarmnet.core.orchestrator.slots.volumes.names import name_on
+from swarmnet.core.orchestrator.slots.volumes.outcomes import Blocked, list_nodes
 from swarmnet.core.orchestrator.tasks import is_placed, is_wanted
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
@@ -86,18 +88,32 @@ class VolumeHandlers(HandlerGroup):
                     f"no such slot: {request.slot}", hint="`swarmnet status` names the slots that wait."
                 )
             task = transaction.edit(tasks[-1])
-            if task.chosen_node_id == node.meta.id and request.ref in volumes_on(task, node):
+            is_repeated = (task.chosen_node_id, task.accepts_empty) == (node.meta.id, request.empty)
+            if is_repeated and _mounts(task, node, request.ref):
                 return
-            task.chosen_node_id = ""  # a choice can be changed until the task has started
-            _check_choice(Destinations(transaction, seconds(self._store.now())), task, node, request)
-            task.chosen_node_id = node.meta.id
+            # A choice can be changed until the task has started.
+            task.chosen_node_id, task.accepts_empty = "", False
+            if not (request.empty and _was_rejected(transaction, task, node, request.ref)):
+                _check_choice(Destinations(transaction, seconds(self._store.now())), task, node, request)
+            task.chosen_node_id, task.accepts_empty = node.meta.id, request.empty
             transaction.put(task)
             event = self._action_event("volume-choose", (task.service_id, task.spec.name))
             event.attributes.update(volume=request.ref, slot=str(task.slot), node=node.hostname)
+            event.attributes.update({"empty": "true"} if request.empty else {})
             transaction.add_event(event)
 
         await self._store.transact(decide)
         return control.ChooseVolumeResponse()
+
+
+def _mounts(task: types.Task, node: types.Node, source: str) -> bool:
+    return any(name_on(each.source, task, node) == source for each in task.spec.mounts)
+
+
+def _was_rejected(transaction: Transaction, task: types.Task, node: types.Node, source: str) -> bool:
+    """Report whether a slot is between attempts, because its worker does not find its shared storage."""
+    there = [each for each in transaction.get_index(Placement).in_slot(task) if each.node_id == node.meta.id]
+    return not is_placed(task) and _mounts(task, node, source) and last_without_data(there) is not None
 
 
 def _check_choice(
@@ -110,10 +126,20 @@ def _check_choice(
             f"{request.slot} does not wait for a choice between copies",
             hint=f"Run `swarmnet service ps --no-trunc {task.spec.name}` to see its state.",
         )
-    if not any((each.name, each.node.meta.id) == (request.ref, node.meta.id) for each in found.choices):
+    chosen = [each for each in found.choices if (each.name, each.node.meta.id) == (request.ref, node.meta.id)]
+    if not chosen:
         raise FailedPrecondition(
             f"{request.slot} cannot use a volume {request.ref} on node {node.hostname}",
             hint=f"Its copies are on {list_nodes(e.node for e in found.choices)}; see `swarmnet volume ls`.",
+        )
+    if chosen[0].is_gone and not request.empty:
+        raise FailedPrecondition(
+            f"volume {request.ref} is gone from node {node.hostname}",
+            hint="To start with an empty one there, add --empty.",
+        )
+    if request.empty and not chosen[0].is_gone:
+        raise FailedPrecondition(
+            f"node {node.hostname} has a volume {request.ref}", hint="To start on that copy, omit --empty."
         )
     if not allowed(task.spec.constraints, node):
         raise FailedPrecondition(

@@ -12,9 +12,10 @@ from aiodocker import DockerError
 from aiodocker.volumes import DockerVolume
 from aiohttp import ClientError
 
-from swarmnet.api.v1.types_pb2 import MOUNT_TYPE_BIND, Mount
+from swarmnet.api.v1.types_pb2 import Mount
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.orchestrator.mounts import FILE_SYSTEMS
+from swarmnet.core.orchestrator.storage import Backing, Kind, declared_backing
 from swarmnet.worker.orchestrator.docker.client import Engine, translate_errors, untyped
 from swarmnet.worker.orchestrator.slow_work import wait_unless_stalled
 
@@ -58,15 +59,18 @@ class EngineVolumes:
         on_disk = (each for each in volumes if (each.get("Options") or {}).get("type") not in FILE_SYSTEMS)
         return [each["Name"] for each in on_disk if not _ANONYMOUS.fullmatch(each["Name"])]
 
-    async def resolve(self, mount: Mount) -> Mount:
-        """Return a volume's mount as the engine defines it, whoever created it. Wait for a silent engine."""
-        while (volumes := await self._ask({"name": [mount.source]})) is None:  # noqa: ASYNC110
+    async def backing(self, name: str) -> Backing | None:
+        """Return what a volume is, whoever created it, or None if there is none. Wait for a silent engine."""
+        while (volumes := await self._ask({"name": [name]})) is None:  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
-        for each in (volume for volume in volumes if volume["Name"] == mount.source):
-            if each["Driver"] == "local" and not each.get("Options"):
-                return Mount(type=MOUNT_TYPE_BIND, source=each["Mountpoint"])
-            return Mount(type=mount.type, volume_driver=each["Driver"], volume_options=each.get("Options"))
-        return mount
+        for each in (volume for volume in volumes if volume["Name"] == name):
+            if each["Driver"] != "local" and each.get("Scope") == "global":
+                return Backing(Kind.GLOBAL_PLUGIN, name=each["Driver"])
+            found = declared_backing(Mount(volume_driver=each["Driver"], volume_options=each.get("Options")))
+            return (
+                found._replace(path=each["Mountpoint"]) if found.kind in (Kind.VOLUME, Kind.PLUGIN) else found
+            )
+        return None
 
     async def _list(self) -> list[dict[str, Any]]:
         return await self._ask({"label": [self._owner]}) or []

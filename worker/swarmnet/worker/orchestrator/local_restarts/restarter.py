@@ -75,7 +75,7 @@ class _Record:
 class Restarter:
     """Keeps the state of each service's task, and says which to start again: none before `set_contact`.
 
-    `find_shared` describes a task's shared storage, if any. `wake` requests a reconciliation pass. `ping`
+    `find_shared` says why a task's storage forbids it. `wake` requests a reconciliation pass. `ping`
     returns once the session has proved to be alive. `state_since` dates a task's state, which a slow pass
     sees late.
     """

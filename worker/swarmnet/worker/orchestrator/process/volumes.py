@@ -40,7 +40,7 @@ class NamedVolumes:
         """
         try:
             named = (each for each in self.folder.iterdir() if not each.name.startswith("."))
-            return [each.name for each in named if each.name in used or _has_files(each)]
+            return [each.name for each in named if each.name in used or has_files(each)]
         except OSError as error:
             return [] if isinstance(error, FileNotFoundError) else None
 
@@ -106,7 +106,7 @@ class NamedVolumes:
             sweep_tree(each)
 
 
-def _has_files(volume: Path) -> bool:
+def has_files(volume: Path) -> bool:
     with suppress(FileNotFoundError, NotADirectoryError), os.scandir(volume) as entries:
         return any(entries)
     return False

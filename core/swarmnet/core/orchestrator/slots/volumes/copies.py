@@ -26,12 +26,14 @@ class Writer(NamedTuple):
 
 @dataclass(slots=True)
 class Copy:
-    """A volume on one node. It has no record until its worker reports it."""
+    """A volume that is one node's own. It has no record until its worker reports it."""
 
     name: str
     node: types.Node
     records: Sequence[types.VolumeCopy]
     left_by: set[SlotName]
+    missing: Sequence[types.VolumeCopy]
+    """The records that it had before it vanished."""
     writers: dict[SlotName, Writer] = field(default_factory=dict)
     former_node_ids: set[str] = field(default_factory=set)
     """The ids that its host had before it left the swarm and joined again."""
@@ -56,6 +58,29 @@ class Copy:
     def is_left_behind(self) -> bool:
         return bool(self.left_by) and not self.users
 
+    @property
+    def is_gone(self) -> bool:
+        """True if its data has vanished. The node's other executor may still have a volume of that name."""
+        return bool(self.missing) and not self.recorded
+
+    @property
+    def is_active(self) -> bool:
+        return any(writer.is_active for writer in self.writers.values())
+
+    @property
+    def is_certain(self) -> bool:
+        return all(writer.is_certain for writer in self.writers.values())
+
+    @property
+    def first_slot(self) -> int:
+        return min(user.slot for user in self.users or self.writers)
+
+    def has_stateful_user(self, *, other_than: SlotName) -> bool:
+        return any(is_stateful and user != other_than for user, is_stateful in self.users.items())
+
+    def ran_at_recovery(self, slot: SlotName) -> bool:
+        return slot in self.recorded and self.name in self.node.recovered_in_use
+
     def is_visible_to(self, spec: types.ServiceSpec) -> bool:
         """Report whether a task would run on the executor that has the data."""
         offered = self.node.capabilities
@@ -73,6 +98,7 @@ class Copies:
         self._homes = transaction.get_index(Homes)
         self._copies: dict[str, dict[str, Copy]] = {}
         self._placed: dict[str, list[types.Task]] = {}
+        self._placed_of: dict[str, list[types.Task]] = {}
 
     def named(self, name: str) -> Mapping[str, Copy]:
         """Return the copies of a volume, by node id."""
@@ -100,12 +126,17 @@ class Copies:
                 yield copy
 
     def add_placed(self, task: types.Task, node: types.Node) -> None:
+        self._placed_of.setdefault(task.service_id, []).append(task)
         for name in volumes_on(task, node):
             self._placed.setdefault(name, []).append(task)
 
+    def placed_of(self, service_id: str) -> Sequence[types.Task]:
+        """Return a service's tasks with mounts that got their node in this transaction."""
+        return self._placed_of.get(service_id, ())
+
     def _read(self, name: str) -> None:
         self._copies[name] = copies = dict[str, Copy]()
-        for node_id in self._homes.reports.of(name):
+        for node_id in self._homes.reports.copies.of(name):
             self._copy(name, node_id)
         for task in filter(None, (self._transaction.peek(types.Task, e) for e in self._homes.mounting(name))):
             self._add(name, task.node_id, task)
@@ -120,10 +151,11 @@ class Copies:
                 del copies[old.node.meta.id]
 
     def _copy(self, name: str, node_id: str) -> Copy | None:
-        copies = self._copies[name]
-        if node_id not in copies and (node := self._transaction.peek(types.Node, node_id)) is not None:
-            records = self._homes.reports.of(name).get(node_id, ())
-            copies[node_id] = Copy(name, node, records, self._homes.left_by(name, node_id))
+        copies, reports = self._copies[name], self._homes.reports
+        node = None if node_id in copies else self._transaction.peek(types.Node, node_id)
+        if node is not None and reports.holds_slots(name, node_id):
+            records, missing = reports.copies.on(name, node_id), reports.missing.on(name, node_id)
+            copies[node_id] = Copy(name, node, records, self._homes.left_by(name, node_id), missing)
         return copies.get(node_id)
 
     def _add(self, name: str, node_id: str, task: types.Task, writer: Writer | None = None) -> None:

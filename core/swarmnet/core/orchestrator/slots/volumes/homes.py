@@ -12,12 +12,13 @@ from typing import NamedTuple, TypeAlias
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.mounts import local_volumes
+from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node, needs_room
 from swarmnet.core.orchestrator.slots.nodes import is_lost, is_rejoined_as, is_shutting_down
 from swarmnet.core.orchestrator.slots.volumes.names import name_on, slot_task, volumes_on
 from swarmnet.core.orchestrator.slots.volumes.reports import Reports
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_wanted
+from swarmnet.core.store.objects import copy_of
 from swarmnet.core.text.timestamps import seconds
 
 
@@ -82,8 +83,31 @@ class Homes:
         self._reboots: dict[str, float] = {}
 
     def of(self, task: types.Task) -> Home | None:
-        """Return the home of a task's slot, if the task has local volumes."""
-        return next(iter(self._known(task)), None) if local_volumes(task.spec) else None
+        """Return the home of a task's slot, if the task and the home have volumes that are a node's own."""
+        home = next(iter(self._known(task)), None)
+        if home is None or not local_volumes(self.own_part(task).spec):
+            return None
+        own = tuple(name for name in home.volumes if self.reports.holds_slots(name, home.node_id))
+        return home._replace(volumes=own) if own else None
+
+    def own_part(self, task: types.Task) -> types.Task:
+        """Return the task without the named volumes that its slot's worker has found to be shared."""
+        node = self._node(next((home.node_id for home in self._known(task)), task.node_id))
+        shared = [
+            mount
+            for mount in local_mounts(task.spec)
+            if not self.reports.holds_slots(name_on(mount.source, task, node), node.meta.id)
+        ]
+        if not shared:
+            return task
+        part = copy_of(task)
+        del part.spec.mounts[:]
+        part.spec.mounts.extend(mount for mount in task.spec.mounts if mount not in shared)
+        return part
+
+    def is_tied(self, task: types.Task) -> bool:
+        """Report whether a task has a volume that holds its slot on a node."""
+        return bool(task.spec.mounts) and bool(local_volumes(self.own_part(task).spec))
 
     def vacated(self) -> Iterable[types.Task]:
         """Return the last task of each home that is unused now, if the task needed room on its node."""
@@ -108,6 +132,8 @@ class Homes:
 
     def left_by(self, name: str, node_id: str) -> set[SlotName]:
         """Return the slots that used a copy, and have continued on another."""
+        if not self.reports.holds_slots(name, node_id):
+            return set()
         left = set(self._left.get(node_id, {}).get(name, ()))
         if before := self._left_before.get(node_id, {}).get(name):
             homes = [home for service, _, home in self.residents(name) if not is_job(service.spec)]
@@ -124,7 +150,7 @@ class Homes:
         return left
 
     def _recorded(self, name: str, node_id: str) -> set[SlotName]:
-        records = self.reports.of(name).get(node_id, ())
+        records = self.reports.copies.on(name, node_id)
         return {SlotName(each.service, each.slot) for record in records for each in record.users}
 
     def _living_on(self, name: str, node_id: str) -> set[SlotName]:
@@ -195,7 +221,7 @@ class Homes:
 
     def _mark_rejected(self, names: Iterable[str], user: SlotName) -> None:
         """Mark the copies that an operator did not choose for a slot, unless they are another slot's."""
-        for name, node_id in [(each, id_) for each in names for id_ in self.reports.of(each)]:
+        for name, node_id in [(each, id_) for each in names for id_ in self.reports.copies.of(each)]:
             recorded = self._recorded(name, node_id)
             if not self._living_on(name, node_id) and all(each.slot == user.slot for each in recorded):
                 self._mark_left(node_id, [name], user, *recorded)
@@ -207,7 +233,7 @@ class Homes:
     def _save_left(self, names: Iterable[str]) -> None:
         """Keep what `left_by` derives from the homes of these volumes, before one of those is lost."""
         for name in names:
-            for node_id in self.reports.of(name):
+            for node_id in self.reports.copies.of(name):
                 self._mark_left(node_id, [name], *self.left_by(name, node_id))
 
     def _set(self, service_id: str, slot: int, homes: tuple[Home, ...]) -> None:
@@ -238,10 +264,14 @@ class Homes:
         id_ = after.meta.id or before.meta.id
         if is_lost(new) and not is_lost(old):
             self._save_left({each.name for each in before.capabilities.volumes.copies})
+        if new is None:
+            self._release_shared(id_, before.capabilities.volumes)
         removed = self.reports.replace(id_, before.capabilities.volumes, after.capabilities.volumes)
         if new is None:
             for name, users in self._left.get(id_, {}).items():
-                for other in (e for e in self.reports.of(name) if is_rejoined_as(before, self._node(e))):
+                for other in (
+                    e for e in self.reports.copies.of(name) if is_rejoined_as(before, self._node(e))
+                ):
                     self._mark_left(other, [name], *users - self._living_on(name, other))
             for each in self._nodes, self._left, self._left_before, self._reboots:
                 each.pop(id_, None)
@@ -259,9 +289,21 @@ class Homes:
             each.get(node_id, {}).pop(name, None)
         for service, slot, home in list(self.residents(name)):
             is_idle = slot > service.spec.replicas or is_job(service.spec)
-            if home.node_id == node_id and is_idle and home.task_id not in self._alive:
-                rest = tuple(each for each in home.volumes if each != name)
-                self._set(service.meta.id, slot, (home._replace(volumes=rest),) if rest else ())
+            # Only `volume rm` gives up a stateful slot's data.
+            is_missed = service.spec.stateful and self.reports.missing.on(name, node_id)
+            if home.node_id == node_id and is_idle and not is_missed and home.task_id not in self._alive:
+                self._release(service, slot, home, name)
+
+    def _release_shared(self, node_id: str, report: types.VolumeReport) -> None:
+        """Take shared volumes out of a node's homes, before the report that says so is lost with the node."""
+        for name in {each.name for each in report.copies if not self.reports.holds_slots(each.name, node_id)}:
+            for service, slot, home in list(self.residents(name)):
+                if home.node_id == node_id:
+                    self._release(service, slot, home, name)
+
+    def _release(self, service: types.Service, slot: int, home: Home, name: str) -> None:
+        rest = tuple(each for each in home.volumes if each != name)
+        self._set(service.meta.id, slot, (home._replace(volumes=rest),) if rest else ())
 
     def mark_recovered(self) -> None:
         """Stop trusting which copies are current. Only for a state that is about to become a snapshot."""

@@ -1,18 +1,31 @@
-"""A worker's records of its volumes: which slots last wrote to each, and which fit into its report."""
+"""A worker's records of its storage: what each is, which slots last wrote to it, and what it reports."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
+from typing import Final, NamedTuple, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.mounts import local_mounts
+from swarmnet.core.orchestrator.mounts import is_local_volume
+from swarmnet.core.orchestrator.storage import (
+    Kind,
+    Storage,
+    declared_backing,
+    holds_slot,
+    location_of,
+    writable_mounts,
+)
 
 REPORT_BYTES: Final = 24 * 1024
+OTHER_BYTES: Final = 12 * 1024
 MAX_USERS: Final = 16
+_MAX_IDLE: Final = 32
+"""The limit on the records of missing volumes, and on those of unused mounts. No command removes them."""
 _FRAMING_BYTES: Final = 3
+
+_Entry = TypeVar("_Entry", types.VolumeCopy, types.RunningSlot)
 
 
 class Key(NamedTuple):
@@ -22,36 +35,99 @@ class Key(NamedTuple):
     docker: bool
 
 
+class Started(NamedTuple):
+    """A task that has started on the node, with what was found behind its mounts, by their index."""
+
+    task: types.Task
+    is_container: bool
+    storage: Mapping[int, Storage]
+
+
+class _Use(NamedTuple):
+    mount: types.Mount
+    storage: Storage
+    writer: types.VolumeUser | None
+    """None for a job or a reader, which is only a guest."""
+
+
 def key_of(record: types.VolumeCopy) -> Key:
     return Key(record.name, record.docker)
 
 
 def updated(
-    records: Iterable[types.VolumeCopy], found: Collection[Key], started: Iterable[tuple[types.Task, bool]]
-) -> list[types.VolumeCopy]:
-    """Return the records of the volumes that were `found`, and of bound host directories, sorted by name.
+    known: types.VolumeReport, found: Collection[Key], started: Sequence[Started]
+) -> types.VolumeReport:
+    """Return the records after a scan that has `found` these volumes, without the running slots."""
+    volumes, mounts = defaultdict[Key, list[_Use]](list), defaultdict[str, list[_Use]](list)
+    for each in started:
+        for use in _uses(each):
+            if is_local_volume(use.mount):
+                volumes[Key(use.mount.source, each.is_container)].append(use)
+            if use.writer is not None and not _is_plain_volume(use.mount, use.storage):
+                mounts[location_of(use.mount)].append(use)
+    before = {key_of(each): each for each in (*known.missing, *known.copies)}
+    records = [_after(before.get(key), key, volumes[key]) for key in sorted({*before, *volumes, *found})]
+    copies = [each for each in records if key_of(each) in found or _is_unlisted(each)]
+    gone = before.keys() - set(map(key_of, copies))
+    newest_first = {key_of(each): each for each in (*known.copies, *known.missing) if each.users}
+    missing = _most_valuable(each for key, each in newest_first.items() if key in gone)
+    return types.VolumeReport(copies=copies, missing=missing, mounts=_updated_mounts(known.mounts, mounts))
 
-    `started` has the node's tasks, each with whether it is a container. Jobs and readers are only guests.
-    """
-    known = {key_of(each): each for each in records}
-    bound = {key for key, each in known.items() if each.bound}
-    writers = defaultdict[Key, list[types.VolumeUser]](list)
-    for task, docker in started:
-        for mount in local_mounts(task.spec):
-            if task.service_id and not (mount.read_only or is_job(task.spec)):
-                key = Key(mount.source, docker)
-                (bound.add if mount.volume_options else bound.discard)(key)
-                user = types.VolumeUser(service=task.spec.name, slot=task.slot, stateful=task.spec.stateful)
-                writers[key].append(user)
-    return [
-        types.VolumeCopy(
-            name=key.name,
-            docker=key.docker,
-            bound=key in bound,
-            users=_last_users(known[key].users if key in known else (), writers[key]),
-        )
-        for key in sorted(bound.union(found))
-    ]
+
+def written_volumes(started: Iterable[Started]) -> set[Key]:
+    """Return the volumes on which a task has started that is more than a guest."""
+    return {Key(use.mount.source, e.is_container) for e in started for use in _uses(e) if use.writer}
+
+
+def _uses(started: Started) -> Iterator[_Use]:
+    task, spec = started.task, started.task.spec
+    user = types.VolumeUser(service=spec.name, slot=task.slot, stateful=spec.stateful)
+    for index, mount in enumerate(spec.mounts if task.service_id else ()):
+        if mount.source:
+            is_guest = mount.read_only or is_job(spec)
+            storage = started.storage.get(index, types.STORAGE_UNSPECIFIED)
+            yield _Use(mount, storage, None if is_guest else user)
+
+
+def _is_plain_volume(mount: types.Mount, storage: Storage) -> bool:
+    return declared_backing(mount).kind is Kind.VOLUME and holds_slot(storage)
+
+
+def _is_unlisted(record: types.VolumeCopy) -> bool:
+    """Report whether a volume exists although no executor lists it among those on its disk."""
+    return record.bound or not holds_slot(record.storage)
+
+
+def _after(before: types.VolumeCopy | None, key: Key, uses: Sequence[_Use]) -> types.VolumeCopy:
+    """Return a record after these uses. A mount that is still being examined keeps its last result."""
+    before = before or types.VolumeCopy()
+    written = [use for use in uses if use.writer is not None]
+    return types.VolumeCopy(
+        name=key.name,
+        docker=key.docker,
+        bound=bool(written[-1].mount.volume_options) if written else before.bound,
+        users=_last_users(before.users, [use.writer for use in written if use.writer is not None]),
+        storage=next(filter(None, (use.storage for use in (*written, *uses))), before.storage),
+    )
+
+
+def _updated_mounts(
+    known: Sequence[types.VolumeCopy], uses: Mapping[str, Sequence[_Use]]
+) -> list[types.VolumeCopy]:
+    before = {each.name: each for each in known}
+    used = [_after(before.get(name), Key(name, docker=False), uses[name]) for name in sorted(uses)]
+    for record in used:
+        record.ClearField("bound")
+    return used + _most_valuable(each for each in known if each.name not in uses)
+
+
+def _most_valuable(records: Iterable[types.VolumeCopy]) -> list[types.VolumeCopy]:
+    return sorted(records, key=_rank)[:_MAX_IDLE]
+
+
+def _rank(record: types.VolumeCopy) -> tuple[bool, bool]:
+    """Sort stateful services' records first, and those without users last."""
+    return not any(user.stateful for user in record.users), not record.users
 
 
 def _last_users(
@@ -69,13 +145,49 @@ def _last_users(
     return sorted(users.values(), key=lambda each: (not each.stateful, each.slot, each.service))[:MAX_USERS]
 
 
-def report(records: Sequence[types.VolumeCopy], limit_bytes: int = REPORT_BYTES) -> types.VolumeReport:
-    """Return the records that fit into the limit: stateful services' first, and unused volumes' last."""
-    result = types.VolumeReport()
-    for record in sorted(records, key=lambda each: (not any(u.stateful for u in each.users), not each.users)):
-        limit_bytes -= record.ByteSize() + _FRAMING_BYTES
-        if limit_bytes < 0:
-            break
-        result.copies.append(record)
-    result.omitted = len(records) - len(result.copies)
+def running_slot(task: types.Task, records: types.VolumeReport) -> types.RunningSlot | None:
+    """Describe a stateful task that writes to more than plain volumes. The records of those say enough."""
+    if not task.spec.stateful or is_job(task.spec):
+        return None
+    shared = {each.name for each in records.copies if not holds_slot(each.storage)}
+    mounts = (
+        each
+        for each in writable_mounts(task.spec)
+        if declared_backing(each).kind is not Kind.VOLUME or each.source in shared
+    )
+    if not (locations := sorted(set(map(location_of, mounts)))):
+        return None
+    return types.RunningSlot(
+        task_id=task.meta.id, service_id=task.service_id, slot=task.slot, locations=locations
+    )
+
+
+def with_running(records: types.VolumeReport, running: Iterable[types.RunningSlot]) -> types.VolumeReport:
+    return types.VolumeReport(
+        copies=records.copies, missing=records.missing, mounts=records.mounts, running=running
+    )
+
+
+def report(
+    records: types.VolumeReport, room_bytes: int = 2 * REPORT_BYTES + OTHER_BYTES
+) -> types.VolumeReport:
+    """Return the records that fit, the most important first. A hello names each copy once more."""
+    result, other_bytes = types.VolumeReport(), min(room_bytes, OTHER_BYTES)
+    other_bytes -= _fill(result.running, records.running, other_bytes)
+    other_bytes -= _fill(result.missing, records.missing, other_bytes)
+    _fill(result.mounts, sorted(records.mounts, key=lambda each: (_rank(each), each.name)), other_bytes)
+    copies_bytes = min((room_bytes - result.ByteSize()) // 2, REPORT_BYTES)
+    _fill(result.copies, sorted(records.copies, key=_rank), copies_bytes)
+    result.omitted = len(records.copies) - len(result.copies) + len(records.running) - len(result.running)
     return result
+
+
+def _fill(target: MutableSequence[_Entry], entries: Iterable[_Entry], limit_bytes: int) -> int:
+    """Append the first entries that fit, and return their size."""
+    used_bytes = 0
+    for entry in entries:
+        if used_bytes + (size := entry.ByteSize() + _FRAMING_BYTES) > limit_bytes:
+            break
+        used_bytes += size
+        target.append(entry)
+    return used_bytes

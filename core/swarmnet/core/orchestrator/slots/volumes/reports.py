@@ -1,38 +1,67 @@
-"""The index of the volumes that workers report, by name."""
+"""The index of the storage that workers report, by name."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from copy import deepcopy
+from itertools import chain
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.orchestrator.slots.volumes.records import MAX_USERS
+from swarmnet.core.orchestrator.storage import holds_slot
 
 
-class Reports:
-    """The workers' records. A node has two of one name if both processes and containers used that name."""
+class Records:
+    """One list of the reports. A node has two records of a name if processes and containers both used it."""
 
     def __init__(self) -> None:
         self._records: dict[str, dict[str, list[types.VolumeCopy]]] = {}
 
     def of(self, name: str) -> Mapping[str, Sequence[types.VolumeCopy]]:
-        """Return the records of a volume, by node id."""
+        """Return the records of a name, by node id."""
         return self._records.get(name, {})
+
+    def on(self, name: str, node_id: str) -> Sequence[types.VolumeCopy]:
+        return self.of(name).get(node_id, ())
+
+    def replace(
+        self, node_id: str, old: Iterable[types.VolumeCopy], new: Iterable[types.VolumeCopy]
+    ) -> set[str]:
+        """Replace a node's records, and return the names that it no longer has."""
+        before = {each.name for each in old if node_id in self.of(each.name)}
+        for name in before:
+            del self._records[name][node_id]
+            if not self._records[name]:
+                del self._records[name]
+        for record in filter(_is_valid, new):
+            self._records.setdefault(record.name, {}).setdefault(node_id, []).append(record)
+        return {name for name in before if node_id not in self.of(name)}
+
+
+class Reports:
+    """The workers' records, as in `VolumeReport`."""
+
+    def __init__(self) -> None:
+        self.copies, self.missing, self.mounts = Records(), Records(), Records()
+
+    def holds_slots(self, name: str, node_id: str) -> bool:
+        """Report whether a volume is the node's own. Until it has said, the other nodes' word counts."""
+        if self.missing.on(name, node_id):
+            return True
+        records = self.copies.on(name, node_id) or chain.from_iterable(self.copies.of(name).values())
+        return not self.copies.of(name) or any(holds_slot(each.storage) for each in records)
 
     def replace(self, node_id: str, old: types.VolumeReport, new: types.VolumeReport) -> set[str]:
         """Replace a node's report, and return the names of the volumes that it no longer has."""
         if old == new:
             return set()
-        before = {each.name for each in old.copies if node_id in self.of(each.name)}
-        for name in before:
-            del self._records[name][node_id]
-            if not self._records[name]:
-                del self._records[name]
-        # Copied, because a submessage would keep its whole command in memory.
-        for record in filter(_is_valid, types.VolumeReport(copies=new.copies).copies):
-            self._records.setdefault(record.name, {}).setdefault(node_id, []).append(record)
-        return set() if new.omitted else {name for name in before if node_id not in self.of(name)}
+        new = deepcopy(new)  # a submessage would keep its whole command in memory
+        self.missing.replace(node_id, old.missing, new.missing)
+        self.mounts.replace(node_id, old.mounts, new.mounts)
+        removed = self.copies.replace(node_id, old.copies, new.copies)
+        return set() if new.omitted else removed
 
 
 def _is_valid(record: types.VolumeCopy) -> bool:

@@ -11,6 +11,10 @@ from swarmnet.core.orchestrator.image_names import familiar
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
 
+RENAME_ADVICE: Final = (
+    "one of the two services seems to be the other's former name. Deploy the stack with --prune, or remove "
+    "the old service. To share the data, run `swarmnet stack deploy` with both listed"
+)
 _VERSION: Final = re.compile(r"[:@][^/]*$")
 
 
@@ -41,8 +45,12 @@ def are_twins(service: types.Service, other: types.Service) -> bool:
 
 
 def _program(spec: types.ServiceSpec) -> tuple[object, ...]:
-    image = _VERSION.sub("", familiar(spec.image))
+    image = repository_of(spec)
     return spec.labels.get(STACK_LABEL), image, list(spec.entrypoint), list(spec.command), sorted(spec.env)
+
+
+def repository_of(spec: types.ServiceSpec) -> str:
+    return _VERSION.sub("", familiar(spec.image))
 
 
 def twin_reason(copy: Copy, service: types.Service, twin: SlotName) -> str:
@@ -53,8 +61,4 @@ def twin_reason(copy: Copy, service: types.Service, twin: SlotName) -> str:
             f"{subject}, and stateful replicas do not share a volume. Add a node, or give each replica its "
             f"own volume, such as {copy.name}-{{{{.Task.Slot}}}}"
         )
-    return (
-        f"{subject}, and one of the two services seems to be the other's former name. Deploy the stack with "
-        "--prune, or remove the old service. To share the volume, run `swarmnet stack deploy` with both "
-        "listed"
-    )
+    return f"{subject}, and {RENAME_ADVICE}"

@@ -9,15 +9,16 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
-from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
-from swarmnet.core.orchestrator.slots.volumes.search import list_nodes
+from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
+from swarmnet.core.orchestrator.slots.volumes.names import volumes_on
+from swarmnet.core.orchestrator.slots.volumes.outcomes import list_nodes
 from swarmnet.core.text.lists import first_few
 
 
 def empty_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Node]) -> Iterator[str]:
     """Warn of each volume that has a copy which the task would miss on one of its possible `nodes`."""
     for source in local_volumes(task.spec):
-        found = copies.of_source(source, task)
+        found = [each for each in copies.of_source(source, task) if not each.is_gone]
         filled = {each.node.meta.id for each in found if each.is_visible_to(task.spec)}
         if found and (empty := [each for each in nodes if each.meta.id not in filled]):
             yield (
@@ -25,6 +26,18 @@ def empty_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Node])
                 f"an empty volume {found[0].name}, although there is one on "
                 f"{list_nodes(e.node for e in found)}. To use that data, constrain the service to its node"
             )
+
+
+def gone_volumes(homes: Homes, task: types.Task, node: types.Node) -> Iterator[str]:
+    """Warn of each volume that the task's service wrote to, and that has vanished from its node."""
+    for name in volumes_on(task, node):
+        for node_id, records in homes.reports.missing.of(name).items():
+            was_used = any(user.service == task.spec.name for each in records for user in each.users)
+            if was_used and not homes.reports.copies.on(name, node.meta.id):
+                where = f"node {node.hostname}" if node_id == node.meta.id else "its previous node"
+                slot = SlotName(task.spec.name, task.slot)
+                yield f"{slot} gets an empty volume {name}, because its copy is gone from {where}"
+                break
 
 
 def outdated_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Node]) -> Iterator[str]:

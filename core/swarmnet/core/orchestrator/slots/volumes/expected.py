@@ -1,0 +1,63 @@
+"""The data that a task must find on its node. The worker checks it, because a report can be out of date."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.mounts import is_local_volume
+from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.slots.volumes.names import mount_on
+from swarmnet.core.orchestrator.slots.volumes.seeker import Seeker
+from swarmnet.core.orchestrator.storage import location_of
+from swarmnet.core.orchestrator.task_reasons import reason_of
+from swarmnet.core.orchestrator.tasks import is_placed
+
+
+def expected_data(seeker: Seeker, assigned: types.Task, node: types.Node) -> list[types.ExpectedData]:
+    """Return what the worker must find before it starts a task. Only a stateful one insists."""
+    if assigned.accepts_empty or (not seeker.spec.stateful and was_rejected_on(seeker, node)):
+        return []
+    return list(_known_data(seeker, assigned, node))
+
+
+def was_rejected_on(seeker: Seeker, node: types.Node) -> bool:
+    """Report whether the slot's last task on a node did not find its data there."""
+    tasks = seeker.transaction.get_index(Placement).in_slot(seeker.task)
+    return last_without_data([task for task in tasks if task.node_id == node.meta.id]) is not None
+
+
+def last_without_data(tasks: Sequence[types.Task]) -> types.Task | None:
+    """Return the last of these tasks that had a node, if its worker did not find its data."""
+    last = next(filter(is_placed, reversed(tasks)), None)
+    is_rejected = last is not None and last.state == types.TASK_STATE_REJECTED
+    return last if last and is_rejected and reason_of(last) == types.TASK_REASON_VOLUME else None
+
+
+def _known_data(seeker: Seeker, assigned: types.Task, node: types.Node) -> Iterator[types.ExpectedData]:
+    for index, declared in enumerate(assigned.spec.mounts):
+        if declared.read_only or not declared.source:
+            continue
+        mount = mount_on(declared, assigned, node)
+        if _has_shared_data(seeker, mount):
+            yield types.ExpectedData(mount=index, shared=True)
+        elif is_local_volume(declared) and _has_own_data(seeker, mount.source, node):
+            yield types.ExpectedData(mount=index)
+
+
+def _has_shared_data(seeker: Seeker, mount: types.Mount) -> bool:
+    """Report whether the slot has written to the mount on a node where it was shared storage."""
+    by_node = seeker.homes.reports.mounts.of(location_of(mount))
+    return any(
+        record.storage == types.STORAGE_SHARED and user.service == seeker.spec.name
+        for records in by_node.values()
+        for record in records
+        for user in record.users
+    )
+
+
+def _has_own_data(seeker: Seeker, name: str, node: types.Node) -> bool:
+    copy = seeker.copies.named(name).get(node.meta.id)
+    if copy is None or name not in seeker.last_volumes(node):
+        return False
+    return bool(copy.recorded) and copy.is_visible_to(seeker.task.spec)

@@ -1,0 +1,80 @@
+"""A pending task's view of its volumes, which all the rules of a search share."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from functools import cached_property
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.constraints import allowed
+from swarmnet.core.orchestrator.modes import is_job, is_single
+from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
+from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.slots.nodes import has_left, is_lost, may_keep
+from swarmnet.core.orchestrator.slots.volumes.copies import Copies, Copy
+from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
+from swarmnet.core.orchestrator.slots.volumes.names import volumes_on
+from swarmnet.core.orchestrator.slots.volumes.outcomes import Found
+from swarmnet.core.orchestrator.tasks import is_placed
+from swarmnet.core.store.state import Transaction
+
+
+class Seeker:
+    """A task that needs a node. `task` has only the mounts that are a node's own, and `spec` is current."""
+
+    def __init__(self, transaction: Transaction, copies: Copies, task: types.Task) -> None:
+        self.transaction, self.copies = transaction, copies
+        self.homes = transaction.get_index(Homes)
+        self.task, self.home = self.homes.own_part(task), self.homes.of(task)
+        self.service = transaction.peek(types.Service, task.service_id) or types.Service(spec=task.spec)
+        self.spec = self.service.spec
+        self.slot = SlotName(self.spec.name, task.slot)
+        self.written = {mount.source for mount in local_mounts(self.task.spec) if not mount.read_only}
+        self.read = set(local_volumes(self.task.spec)) - self.written
+
+    @property
+    def is_guest(self) -> bool:
+        """True for a job or a single reader, which goes to another service's data."""
+        return is_job(self.spec) or (is_single(self.spec) and not self.written)
+
+    @property
+    def is_stateful_writer(self) -> bool:
+        return self.spec.stateful and not is_job(self.spec)
+
+    @cached_property
+    def home_node(self) -> types.Node | None:
+        """The node of the slot's home, under its new id if its host has joined again."""
+        node = self.transaction.peek(types.Node, self.home.node_id) if self.home else None
+        if node is None or not has_left(node):
+            return node
+        rejoined = (copy.node for copy in self.copies.of(self.task) if node.meta.id in copy.former_node_ids)
+        return next(rejoined, node)
+
+    def copies_of(self, sources: Iterable[str]) -> list[Copy]:
+        return [copy for source in sorted(sources) for copy in self.copies.of_source(source, self.task)]
+
+    def allowed(self, copies: Iterable[Copy]) -> list[Copy]:
+        return [copy for copy in copies if allowed(self.task.spec.constraints, copy.node)]
+
+    def unreported_nodes(self) -> list[types.Node]:
+        """Return the workers that have not said what they have since the swarm was recovered."""
+        nodes = self.transaction.scan(types.Node)
+        return [node for node in nodes if node.volumes_awaited and not has_left(node)]
+
+    def found(self, copies: Iterable[Copy], *, is_required: bool) -> Found | None:
+        """Return the nodes of these copies, or only the slot's home if that is a usable one of them."""
+        nodes = {copy.node.meta.id: copy.node for copy in copies}
+        home = nodes.get(self.home.node_id) if self.home else None
+        is_required = is_required or self.spec.stateful
+        if home is not None and not is_lost(home) and (is_required or may_keep(home, self.task.spec)):
+            return Found([home], is_required)
+        return Found(list(nodes.values()), is_required) if nodes else None
+
+    def last_volumes(self, node: types.Node) -> Collection[str]:
+        """Return the volumes of the slot's last task, if that ran on this node."""
+        if self.home is not None:
+            is_home = self.home_node is not None and self.home_node.meta.id == node.meta.id
+            return self.home.volumes if is_home else ()
+        # A global slot has no home, but only one node.
+        earlier = () if self.slot.slot else self.transaction.get_index(Placement).in_slot(self.task)
+        return {name for task in filter(is_placed, earlier) for name in volumes_on(task, node)}

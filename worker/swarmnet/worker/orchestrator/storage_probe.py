@@ -1,0 +1,114 @@
+"""Looks at what is behind a task's mounts on this host. core/orchestrator/storage.py judges the findings."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path, PurePath
+from typing import TypeAlias
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.storage import (
+    Backing,
+    Kind,
+    Verdict,
+    accept_command,
+    classify,
+    declared_backing,
+    may_be_shared,
+    writable_mounts,
+)
+from swarmnet.worker.orchestrator.process.private import mount_table, unescape_path
+from swarmnet.worker.orchestrator.process.volumes import has_files
+from swarmnet.worker.orchestrator.task_spec import TaskSpec
+from swarmnet.worker.threads import Threads
+
+FindVolume: TypeAlias = Callable[[str, bool], Awaitable[Backing | None]]
+"""Returns what a named volume is to a process or, with True, to a container. None: it does not exist."""
+
+
+class StorageProbe:
+    """Examines mounts. A hung file server or engine delays only the caller that asks about it."""
+
+    def __init__(self, find_volume: FindVolume, is_container: Callable[[str], bool]) -> None:
+        self._find_volume, self._is_container = find_volume, is_container
+        self._threads = Threads()
+
+    async def examine(self, task_id: str, mount: types.Mount) -> Verdict:
+        """Return whose data a bind mount or a named volume of one of this node's tasks has."""
+        return await self._classify(await self._backing(task_id, mount) or Backing(Kind.VOLUME))
+
+    async def restart_obstacle(self, task: types.Task) -> str:
+        """Return why a task's storage rules out a restart in place, or ""."""
+        for mount in writable_mounts(task.spec):
+            backing = await self._backing(task.meta.id, mount)
+            if backing is None and task.spec.stateful:
+                return f"its volume {mount.source} is gone"
+            if backing is not None and may_be_shared((verdict := await self._classify(backing)).storage):
+                return f"{mount.target} is on shared storage ({verdict.cause})"
+        return ""
+
+    async def missing_data(self, spec: TaskSpec) -> str:
+        """Describe data that the managers expect a new task to find, and that is not here, or return ""."""
+        for expected in spec.expected_data:
+            mount = spec.service_spec.mounts[expected.mount]
+            backing = await self._backing(spec.task_id, mount)
+            if backing is None:
+                problem = f"volume {mount.source} is not on this node"
+            elif expected.shared and await self._is_bare_mount_point(backing):
+                problem = f"{backing.path} was shared storage, but here it is an empty local directory"
+            else:
+                continue
+            if not spec.service_spec.stateful:
+                return problem
+            command = accept_command(spec.name, mount.source, spec.node_id)
+            return f"{problem}. Mount or restore it. To start without the data, run `{command}`"
+        return ""
+
+    async def is_empty(self, name: str, *, docker: bool) -> bool:
+        """Report whether a named volume is known to have no files."""
+        backing = await self._find_volume(name, docker)
+        return backing is None or await self._is_empty_directory(backing)
+
+    async def _is_bare_mount_point(self, backing: Backing) -> bool:
+        """Report whether a directory is local and empty. A file server has its export on its own disk."""
+        is_own = (await self._classify(backing)).storage == types.STORAGE_OWN
+        return is_own and await self._is_empty_directory(backing)
+
+    async def _is_empty_directory(self, backing: Backing) -> bool:
+        return bool(backing.path) and await self._threads.run(_is_empty_directory, Path(backing.path))
+
+    async def _backing(self, task_id: str, mount: types.Mount) -> Backing | None:
+        declared = declared_backing(mount)
+        if mount.type == types.MOUNT_TYPE_BIND:
+            return declared
+        if declared.kind is Kind.VOLUME:
+            return await self._find_volume(mount.source, self._is_container(task_id))
+        # An engine ignores a mount's options if it has the volume already.
+        return (self._is_container(task_id) and await self._find_volume(mount.source, True)) or declared
+
+    async def _classify(self, backing: Backing) -> Verdict:
+        if not backing.path:
+            return classify(backing, {})
+        return await self._threads.run(lambda: classify(_resolved(backing), _mounted_types()))
+
+
+def _resolved(backing: Backing) -> Backing:
+    path = os.path.realpath(backing.path)
+    with suppress(OSError):
+        if stat.S_IFMT(os.stat(path).st_mode) not in (stat.S_IFDIR, stat.S_IFREG):
+            return Backing(Kind.SPECIAL_FILE)
+    return backing._replace(path=path)
+
+
+def _mounted_types() -> dict[PurePath, str]:
+    rows = (line.split(" ") for line in mount_table())
+    return {unescape_path(row[4]): row[row.index("-") + 1] for row in rows}
+
+
+def _is_empty_directory(path: Path) -> bool:
+    with suppress(OSError):
+        return path.is_dir() and not has_files(path)
+    return False
