@@ -10,7 +10,7 @@ BUILD_NEEDS := binutils ca-certificates find rpmbuild tar zstd $(if $(HATCH_BUIL
 LAB_NEEDS := ca-certificates ip iptables libseccomp modprobe mount nft nsenter ping ps python3 tc unshare zstd
 TEST_NEEDS := cmp find hostname openssl setpriv tini-static
 # Debian's packages for the other tests.
-TEST_PACKAGES := busybox-static chromium-headless-shell containernetworking-plugins cpio dnsmasq-base docker-registry docker.io e2fsprogs etcd-server ethtool fish gcc golang-go python3-dev python3-venv qemu-system-x86 spin strongswan-charon tcpdump wireguard-tools xz-utils zookeeper zsh
+TEST_PACKAGES := bindfs busybox-static chromium-headless-shell containernetworking-plugins cpio dnsmasq-base docker-registry docker.io e2fsprogs etcd-server ethtool fish gcc golang-go python3-dev python3-venv qemu-system-x86 spin strongswan-charon tcpdump wireguard-tools xz-utils zookeeper zsh
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 SUITE = $(BIN)/python -m tests.suites $@ $(ARGS)
 UML := .venv/uml

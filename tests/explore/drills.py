@@ -162,6 +162,6 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
     others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire, overlap, hand_over
     others += (repair_alone,) * (not model.setup.emulated)
     others += tuple(dice.sample(volume_drills.DRILLS, dice.randint(1, 2)))
-    others += (volume_drills.keep_quorum,)
+    others += volume_drills.move_without_copies, volume_drills.keep_quorum
     others += tuple(sick_drills.choose(dice, model))
     return [*early, *((dice.randrange(rounds), each) for each in others)]

@@ -101,6 +101,7 @@ INVARIANTS: Final = (
     volumes.copies_keep_their_data,
     volumes.new_slots_find_their_copy,
     volumes.stateful_tasks_have_no_twins,
+    volumes.stores_are_not_left_behind,
     volumes.empty_volumes_are_reported,
     volumes.copies_are_listed,
     slots.jobs_run_once,
@@ -123,6 +124,8 @@ class Episode:
         if plan.setup.engine:
             swarm.docker = Docker(lab, swarm.server, live_restore=plan.setup.live_restore)
         swarm.command("swarm", "update", f"--dispatcher-heartbeat={plan.setup.heartbeat_s}s")
+        if any("--store=shared" in each for each in plan.lines):
+            swarm.stores.mount_everywhere()
         if plan.setup.soak:
             hosts.prepare(swarm)
         if plan.setup.unable:

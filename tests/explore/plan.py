@@ -63,6 +63,7 @@ _HALVING_S: Final = 10
 """The time that an action must cost a plan for its weight to halve."""
 _DISPLACING: Final = (
     *volume_drills.DRILLS,
+    volume_drills.move_without_copies,
     volume_drills.keep_quorum,
     *restart_drills.DRILLS,
     *sick_drills.DRILLS,

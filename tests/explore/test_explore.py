@@ -29,6 +29,12 @@ COUNTED = {
         "copies left behind",
         "twins refused",
     ],
+    "stores": [
+        "starts on shared stores",
+        "starts on bind stores",
+        "twins refused",
+        "vanished volumes judged",
+    ],
     "deploys": ["unchanged deploys", "unhealthy tasks replaced", "probes beside unready tasks"],
     "cluster": ["daemons upgraded", "promotions", "root rotations", "restores", "copies chosen"],
     "restarts": [

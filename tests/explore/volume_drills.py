@@ -7,7 +7,7 @@ from typing import Final
 
 from tests.explore.actions.action import Dice
 from tests.explore.actions.containers import ending
-from tests.explore.actions.services import mount, new_volume
+from tests.explore.actions.services import draw_store, mount, new_volume
 from tests.explore.model.state import JOBS, SERVICES, SLOT, Model
 
 
@@ -103,6 +103,27 @@ def restore(dice: Dice, model: Model) -> Iterator[str]:
     yield "managers away"
     yield f"swarm restore {dice.pick(model.setup.manager_hosts)}{' --keep-workers' * dice.chance(0.5)}"
     yield from [f"volume choose {name}"] * stops
+
+
+def move_without_copies(dice: Dice, model: Model) -> Iterator[str]:
+    """Take a service on shared storage or a bind mount through a reboot, a rename or a restore."""
+    (name,), lines = _free(dice, model, 1)
+    words = f"--network=name={dice.pick(model.networks)} {draw_store(dice, model)}"
+    old, new = dice.pick(model.setup.remote_workers), dice.pick(model.setup.workers)
+    rule, update = f"node.hostname=={old}", f"service update {name}"
+    yield from lines
+    if (event := dice.pick(["reboot", "rename", "restore"])) == "rename":
+        yield from (f"service rm {each}" for each in model.services if each not in SERVICES)
+        yield from (f"stack deploy x {words} --stateful=true", "check", "stack rename --prune")
+        yield from ["stack rename"] * ("shared" in words)
+        return
+    yield f"service create {name} {words} --constraint={rule}{' --stateful' * (event == 'restore')}"
+    yield from ("settle", f"{update} --constraint-rm={rule}", "check")
+    if event == "reboot":
+        yield from (f"shutdown {old}", f"silent {old}")
+        return
+    yield from ("swarm backup", f"{update} --constraint-add=node.hostname=={new}", "settle", "managers away")
+    yield f"swarm restore {dice.pick(model.setup.manager_hosts)}{' --keep-workers' * dice.chance(0.5)}"
 
 
 def keep_quorum(dice: Dice, model: Model) -> Iterator[str]:

@@ -212,7 +212,10 @@ class Restore(Action):
         if not saved.volume and not saved.stateful:
             return
         require((now := model.services.get(name)) and now.serial == saved.serial)
-        require(saved.volume and saved.replicas == 1 and now.replicas in (0, 1) and not saved.constraint)
+        require(saved.has_data and saved.replicas == 1 and now.replicas in (0, 1) and not saved.constraint)
+        if saved.store:  # it starts wherever it fits, once it has stopped
+            require(now.stateful and not model.outdated)
+            return
         if not now.replicas:
             require(saved.stateful)
             model.undecided.add(name)

@@ -71,6 +71,12 @@ def mount(volume: str) -> str:
     return f"--mount=source={volume},target={DATA_FOLDER}"
 
 
+def draw_store(dice: Dice, model: Model, suffix: str = "") -> str:
+    """Return the option for new storage that holds no slot on a node."""
+    kind = "shared" if model.setup.has_fuse and dice.chance(0.65) else "bind"
+    return f"--store={kind}{model.serial + 1}{suffix}"
+
+
 # Each aspect returns the options of `service update` that change it at random.
 def _network(dice: Dice, model: Model, service: Service) -> str:
     if (name := dice.pick(model.networks)) in service.networks:
@@ -210,6 +216,7 @@ _SETTINGS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "restart-max-attempts": ("restart_limit", int),
     "restart-condition": ("restart_limit", lambda value: 0 if value == "none" else None),
     "revision": ("revision", str),
+    "store": ("store", str),
     "egress-policy": ("egress_policy", str),
     "endpoint-mode": ("dnsrr", lambda value: value == "dnsrr"),
     "endpoint-locality": ("prefers_node", lambda value: value == "prefer-node"),
@@ -297,6 +304,9 @@ class CreateService(Action):
         if dice.chance(0.4, "volumes"):
             words.append(mount(dice.pick([new_volume(model), f"{new_volume(model)}-{SLOT}", *unused(model)])))
             words += ["--stateful"] * bool(service.replicas and dice.chance(0.4, "stateful"))
+        elif dice.chance(0.25, "stores"):
+            words.append(draw_store(dice, model))
+            words += ["--stateful"] * bool(service.replicas and dice.chance(0.5, "stateful"))
         words += [f"--restart-{dice.pick(_RESTART_POLICIES)}"] * dice.chance(0.3, "restart limits")
         words += ["--update-order=start-first"] * (dice.chance(0.3) and "--stateful" not in words)
         yield " ".join([self.verb, name, *words]).replace("-add=", "=")
@@ -313,7 +323,8 @@ class CreateService(Action):
         service = new_service(swarm.model.copy(), words)
         task = swarm.journal.task_arguments(name, service, swarm.program)
         task += map(str, TARGET_PORTS)
-        given = [one for each in words for one in _CHECKS.get(each, [each])]
+        given = [one for each in words if "--store" not in each for one in _CHECKS.get(each, [each])]
+        given += swarm.stores.options(service)
         given.append(f"--constraint=node.labels.{name}!=barred")  # for `service evict`
         output = swarm.transcript("service", "create", "-d", f"--name={name}", *given, *_SHORT_WAITS, *task)
         return volumes.check_warning(swarm, service, output)

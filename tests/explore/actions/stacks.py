@@ -14,6 +14,7 @@ from tests.explore.actions.services import (
     _store,
     draw_addresses,
     draw_mesh_port,
+    draw_store,
     mount,
     new_service,
     new_volume,
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
 
 _OPTIONS: Final = ("--network", "--replicas", "--allow-from", "--publish", "--revision")
-_DATA_OPTIONS: Final = ("--mount", "--stateful")
+_DATA_OPTIONS: Final = ("--mount", "--store", "--stateful")
 
 
 def _members(model: Model) -> list[str]:
@@ -56,6 +57,9 @@ def _draw_entry(dice: Dice, model: Model, key: str) -> list[str]:
     }
     if dice.chance(0.3, "volumes"):
         drawn["--mount"] = mount(new_volume(model) + key).removeprefix("--mount=")
+        drawn["--stateful"] = "true" * dice.chance(0.6, "stateful")
+    elif dice.chance(0.25, "stores"):
+        drawn["--store"] = draw_store(dice, model, key).removeprefix("--store=")
         drawn["--stateful"] = "true" * dice.chance(0.6, "stateful")
     if old := _entries(model.stack_file).get(key):
         changed = dice.sample(_OPTIONS, dice.randint(0, 2))
@@ -100,11 +104,11 @@ def _expect_service(model: Model, key: str, given: Sequence[str]) -> None:
     words += f"--label=com.docker.stack.namespace={STACK}", "--check-port", "--update-parallelism=0"
     new = new_service(model.copy(), words)
     require(len(new.networks) == 1 and all(each == Port(each.target) for each in new.ports.values()))
-    require(SLOT not in new.volume and not new.readonly and (new.volume or not new.stateful))
+    require(SLOT not in new.volume and not new.readonly and (new.has_data or not new.stateful))
     if (old := model.services.get(name)) is None:
         CreateService().expect(model, name, *words)
         return
-    require(old.stack == STACK and old.volume == new.volume)
+    require(old.stack == STACK and (old.volume, old.store) == (new.volume, new.store))
     new = replace(new, serial=old.serial, forced=model.next_serial() if _differ(old, new) else old.forced)
     if new != old:
         _store(model, name, new)
@@ -164,7 +168,11 @@ class Rename(Deploy):
         super().expect(model, *prune, *words)
         if not prune:
             services.append(model.services[new])
-            require(all(each.is_pinned and each.replicas == 1 for each in services))
+            # With a directory of each host, the new service starts on another one.
+            require(
+                all(e.stateful and (e.volume or e.has_shared_store) and e.replicas == 1 for e in services)
+            )
+            require(not (model.outdated and services[0].store))
             RemoveService().expect(model, old)
 
     def perform(self, swarm: Swarm, *prune: str) -> dict[str, int]:

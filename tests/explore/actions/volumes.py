@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action, Dice, require_calm
-from tests.explore.actions.services import UpdateService, draw_replacement, mount, new_volume
+from tests.explore.actions.services import CrashTask, UpdateService, draw_replacement, mount, new_volume
 from tests.explore.model.state import SLOT, Copies, Model, require
 from tests.explore.model.volumes import unused
 
@@ -50,6 +50,33 @@ class ChooseCopy(Action):
         from tests.explore.driver import volumes
 
         return {"copies chosen": volumes.choose(swarm, name)}
+
+
+class LoseVolume(Action):
+    """`volume lose NAME return|accept` takes a single replica's volume away, and crashes its task.
+
+    A stateful slot must wait until the volume returns, or an empty one is accepted. Others must warn.
+    """
+
+    verb, weight, feature = "volume lose", 1.5, "volumes"
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        name = dice.pick(name for name, each in model.services.items() if each.volume and each.replicas == 1)
+        yield f"{self.verb} {name} {dice.pick(['accept', *['return'] * model.services[name].stateful])}"
+
+    def expect(self, model: Model, name: str, how: str) -> None:
+        require_calm(model)
+        require((service := model.services.get(name)) and service.volume and service.replicas == 1)
+        require(not service.readonly and list(model.users(service.volume)) == [name])
+        require(how == "accept" or (how == "return" and service.stateful))
+        require(not model.outdated and not model.changes.faults and not model.drained)
+        CrashTask().expect(model, name, "0")
+
+    def perform(self, swarm: Swarm, name: str, how: str) -> dict[str, int]:
+        from tests.explore.driver import volumes
+
+        volumes.lose(swarm, name, returns=how == "return")
+        return {"vanished volumes judged": 1}
 
 
 class Crowd(Action):

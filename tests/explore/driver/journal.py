@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -31,19 +32,23 @@ class Journal:
         self._open: dict[Run, socket.socket] = {}
         self._ends: dict[Run, float] = {}
         self._finished: set[int] = set()
+        self._stores: dict[int, str] = {}
         self.removed: set[Copy] = set()
         """The copies that the operator has removed."""
+        self.given_up: set[Run] = set()
+        """The last runs on copies that then vanished, and were replaced by empty ones."""
         threading.Thread(target=self._serve, daemon=True).start()
 
     def task_arguments(self, name: str, service: Service, program: str) -> list[str]:
         """Return the end of a `service create` command whose tasks report here, and then run the program."""
+        self._stores[service.serial] = service.store
         data = f"{DATA_FOLDER}/writers {'ro' if service.readonly else 'rw'} {service.volume}"
         return [
             self.mount,
             f"--env=SLOT={name} {service.serial} {{{{.Task.Slot}}}}",
             "--env=NODE={{.Node.Hostname}} {{.Node.ID}}",
             f"--env=DATA={data if service.volume else ''}",
-            f"--env=SLOW_STOP={'1' if service.volume or service.stateful else ''}",
+            f"--env=SLOW_STOP={'1' if service.has_data or service.stateful else ''}",
             *("host", "/usr/bin/python3", "-ISc", _RECORDER + program),
         ]
 
@@ -114,6 +119,9 @@ class Journal:
             sharers = tuple(each for each in self._open if volume and each.copy == (host, volume))
             earlier, now = tuple(each for each in self._runs if each.task == task), time.monotonic()
             run = Run(task, slot, host, node, now, tuple(writers), beside, others, volume, sharers, earlier)
+            if store := self._stores.get(slot.serial, ""):
+                users = (e for e in self._open if e.store == store and ("shared" in store or e.host == host))
+                run = replace(run, store=store, store_sharers=tuple(users))
             self._runs.append(run)
             self._open[run] = sock
             self._release_jobs()

@@ -23,7 +23,7 @@ def deploy(swarm: Swarm, services: dict[str, Service], *, prune: bool) -> None:
 def write(swarm: Swarm, entries: dict[str, dict]) -> Path:
     networks = {name: {"external": True} for each in entries.values() for name in each["networks"]}
     mounts = (one for each in entries.values() for one in each.get("volumes", ()) if one["type"] == "volume")
-    volumes = {each["source"]: {"name": each["source"]} for each in mounts}
+    volumes = {each["source"]: swarm.stores.definition(each["source"]) for each in mounts}
     content = {"services": entries, "networks": networks, "volumes": volumes}
     (file := swarm.lab.folder / "stack.yml").write_text(json.dumps(content).replace("$", "$$"))
     return file
@@ -55,11 +55,12 @@ def _entry(swarm: Swarm, name: str, service: Service) -> dict[str, object]:
     sources = ["/" * each[0].isalpha() + each for each in sorted(service.allow_from)]
     labels = {"swarmnet.allow-from": sources, "swarmnet.stateful": service.stateful}
     data = {"type": "volume", "source": service.volume, "target": DATA_FOLDER}
+    data |= swarm.stores.mount(service)
     return {
         "image": "host",
         "command": [*arguments[image_at + 1 :], *map(str, TARGET_PORTS)],
         "environment": [f"REVISION={service.revision}", *(e for option, e in given if option == "env")],
-        "volumes": [mount | {"read_only": True}, *[data] * bool(service.volume)],
+        "volumes": [mount | {"read_only": True}, *[data] * service.has_data],
         "networks": dict.fromkeys(service.networks, _address_keys(service.fixed)),  # there is only one
         "ports": [f"{key.number}:{each.target}/{key.protocol}" for key, each in service.ports.items()],
         "healthcheck": {"test": check.pop("cmd"), **check},

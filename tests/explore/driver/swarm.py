@@ -18,6 +18,7 @@ from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Stuck
 from tests.explore.driver.journal import Journal
 from tests.explore.driver.prober import Probe, Prober, inside
+from tests.explore.driver.stores import Stores
 from tests.explore.driver.traffic import Connection
 from tests.explore.model.names import Lookup
 from tests.explore.model.slots import Run
@@ -84,6 +85,7 @@ class Swarm:
         self.program = Path(__file__).with_name("server.py").read_text()
         self.server = ["/usr/bin/python3", "-ISc", self.program, *map(str, TARGET_PORTS)]
         self.journal = Journal(lab.run_dir(OUTSIDE) / "journal")
+        self.stores = Stores(lab, model.setup)
         self.containers = Containers(lab, self.server)
         self.docker: Docker
         """Set only in a lab with an engine."""

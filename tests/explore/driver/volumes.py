@@ -64,6 +64,33 @@ def choose(swarm: Swarm, name: str) -> int:
     return 1
 
 
+def lose(swarm: Swarm, name: str, *, returns: bool) -> None:
+    """Move a single replica's volume away behind the worker's back, and see that no task starts unnoticed."""
+    (task,), invariant = swarm.settle().of(name), "vanished_volumes_are_noticed"
+    (run,) = (each for each in swarm.journal.alive() if each.slot.service == name)
+    path = swarm.command(
+        "volume", "inspect", f"--node={run.host}", "--format={{.Mountpoint}}", run.volume
+    ).strip()
+    hidden = f"{path.rpartition('/')[0]}/.lost-{run.task}"
+    swarm.lab.run(run.host, ["mv", path, hidden]).check_returncode()
+    swarm.crash(task)
+    waits.until_none(swarm, invariant, lambda: [f"{run} still runs"] * (run in swarm.journal.alive()))
+    if is_stateful := swarm.model.services[name].stateful:
+        await_refusal(swarm, invariant, name, 0, run.volume, "gone", "--empty")
+    if returns:
+        swarm.lab.run(run.host, ["mv", "-T", hidden, path]).check_returncode()
+    else:
+        swarm.journal.given_up.add(run)
+        if is_stateful:
+            swarm.command("volume", "choose", "--empty", f"--node={run.host}", run.volume, run.name)
+    swarm.settle()
+    out = swarm.transcript("service", "ps", "--no-trunc", name)
+    has_warned = "gets an empty volume" in out or "without its data" in out
+    require_none(
+        invariant, [f"{name} started empty, but `service ps` says: {out}"] * (not returns and not has_warned)
+    )
+
+
 @contextmanager
 def resuming(swarm: Swarm, host: str) -> Iterator[None]:
     """Wait until each stateful slot with data on the host has a new process there."""

@@ -24,7 +24,8 @@ def _new_runs(evidence: Evidence) -> Iterator[tuple[Run, list[Run]]]:
 
 def copies_keep_their_data(evidence: Evidence) -> Iterator[str]:
     for runs in copies.by_copy(evidence.swarm.journal.runs()).values():
-        yield from (f"{b} lacks the data of {a}" for a, b in pairwise(runs) if copies.lacks_data(b, a))
+        pairs = ((a, b) for a, b in pairwise(runs) if a not in evidence.swarm.journal.given_up)
+        yield from (f"{b} lacks the data of {a}" for a, b in pairs if copies.lacks_data(b, a))
 
 
 def new_slots_find_their_copy(evidence: Evidence) -> Iterator[str]:
@@ -40,6 +41,22 @@ def stateful_tasks_have_no_twins(evidence: Evidence) -> Iterator[str]:
     for run, earlier in _new_runs(evidence):
         for each in copies.twins(evidence.round, run, earlier):
             yield f"{run} started while {each} wrote to {run.volume}"
+    for run in evidence.swarm.journal.runs():
+        if run.store and run.started >= evidence.round.steps[0].began:
+            evidence.counts[f"starts on {run.store.rstrip('0123456789xy')} stores"] += 1
+            for each in copies.store_twins(evidence.round, run):
+                yield f"{run} started while {each} wrote to {run.store}"
+
+
+def stores_are_not_left_behind(evidence: Evidence) -> Iterator[str]:
+    """Shared storage and bind mounts are no node's copy, whichever nodes their slots have used."""
+    swarm = evidence.swarm
+    stores = {each.store for each in swarm.journal.runs() if each.store}
+    if stores and not any(model.outdated for each in evidence.rounds for model in each.models):
+        status = swarm.attempt("status")
+        for line in (status.out + status.err).splitlines():
+            if "behind" in line and any(volumes.names(line, each) for each in stores):
+                yield f"`status` says: {line}"
 
 
 def empty_volumes_are_reported(evidence: Evidence) -> Iterator[str]:

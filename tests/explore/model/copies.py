@@ -66,6 +66,15 @@ def twins(round_: Round, run: Run, earlier: Sequence[Run]) -> list[Run]:
     return [each for each in run.sharers if each.writes and each.slot.serial not in deliberate]
 
 
+def store_twins(round_: Round, run: Run) -> list[Run]:
+    """Return the runs of a removed or renamed service beside which a stateful run must not have started."""
+    states = list(specs(round_, run))
+    if not (states and all(spec.stateful and not model.outdated for model, spec in states)):
+        return []
+    given_up = {host for model, _ in states for host in model.changes.removed}
+    return [e for e in run.store_sharers if e.slot.serial != run.slot.serial and e.host not in given_up]
+
+
 def remembered(model: Model, alive: Iterable[Run]) -> list[Run]:
     """Return the replicas that their copies must name. Without --stateful, the lowest stands for all."""
     writers = [e for e in alive if e.writes and e.slot.service in model.services and e.slot.number != e.node]

@@ -37,7 +37,7 @@ def must_restart(model: Model, name: str, host: str) -> bool:
     has_attempts = (
         service.restart_limit is None or model.changes.restarted[name, host] < service.restart_limit
     )
-    return has_attempts and not service.is_job
+    return has_attempts and not service.is_job and not service.has_shared_store
 
 
 def _may_be_replaced(model: Model, name: str, host: str) -> bool:
@@ -85,6 +85,7 @@ def restart_mistake(round_: Round, run: Run) -> str:
         "on another node": run.node != last.node,
         "beside its earlier run": last in run.beside,
         "although it is a job's": any(each.is_job for each in services),
+        "on shared storage": any(each.has_shared_store for each in services),
         "beyond its restart policy": all(
             each.restart_limit is not None and len(run.earlier) > each.restart_limit for each in services
         ),

@@ -46,6 +46,9 @@ class Run:
     """The processes that had its copy of the volume when it started."""
     earlier: tuple[Run, ...] = ()
     """The task's earlier processes, if it has restarted in place."""
+    store: str = ""
+    store_sharers: tuple[Run, ...] = ()
+    """The processes that had its store's directory when it started."""
 
     @property
     def name(self) -> str:
@@ -175,7 +178,7 @@ def running_during_silence(model: Model, service: Service, hosts: Sequence[str],
     others = set(model.eligible(service)) - silent
     if service.replicas is None:
         return len(others)
-    runs_once = service.volume or service.fixed
+    runs_once = service.has_data or service.fixed
     waits = service.stateful or all(model.awaits_boot(service, each) for each in silent)
     if waits or not others or (runs_once and model.setup.isolates_manager(silent)):
         return sum(each not in silent for each in hosts)

@@ -82,6 +82,10 @@ class Setup:
         return self.workers[-1] if self.router else ""
 
     @property
+    def has_fuse(self) -> bool:
+        return not (self.emulated or self.qemu or self.soak)
+
+    @property
     def slowness(self) -> float:
         """The factor for all time limits. A slow lab gets a longer heartbeat period than the default."""
         return self.heartbeat_s / 5
@@ -180,6 +184,8 @@ class Service:
     """The name of the secret and of the config that the tasks have."""
     volume: str = ""
     """The name of the local volume at DATA_FOLDER."""
+    store: str = ""
+    """Instead of a volume: `bindN` for a directory of each host, or `sharedN` for a shared one."""
     readonly: bool = False
     is_job: bool = False
     stateful: bool = False
@@ -208,6 +214,14 @@ class Service:
     def is_pinned(self) -> bool:
         """True if each slot waits for the node that has its data."""
         return self.stateful and bool(self.volume)
+
+    @property
+    def has_data(self) -> bool:
+        return bool(self.volume or self.store)
+
+    @property
+    def has_shared_store(self) -> bool:
+        return self.store.startswith("shared")
 
     @property
     def has_volume_per_slot(self) -> bool:
@@ -480,7 +494,7 @@ class Model:
 
     def replaceable(self, host: str) -> list[str]:
         """Return the services whose tasks leave the host if it shuts down, or lacks their key."""
-        stateless = ((name, e) for name, e in self.services.items() if not (e.volume or e.stateful))
+        stateless = ((name, e) for name, e in self.services.items() if not (e.has_data or e.stateful))
         return [name for name, each in stateless if self.fits_elsewhere(each, host)]
 
     def can_finish_encrypting(self, name: str) -> bool:
@@ -537,6 +551,7 @@ class Model:
         for each in self.workloads.values():
             self.changes.reached.update(product(self.eligible(each), each.networks))
             require(not (each.stateful and each.start_first))
+            require(not (each.store and each.volume) and (self.setup.has_fuse or not each.has_shared_store))
             require(not (each.is_limited and each.replicas is None))  # one task could stay pending
             require(not (each.is_pinned and each.has_host_port))  # two slots may have their data on one node
             in_mesh = any(not port.host_mode for port in each.ports.values())
