@@ -5,6 +5,7 @@
     upgrade     each daemon in turn is replaced by this release's, as under systemd
     restart     each daemon in turn restarts, as under systemd
     drain       a node with both stop-first replicas is drained, and one with the only start-first replica
+    pull        the only replica is updated, stop-first, to a 300 MB image that its node lacks, and has
     reboot      a host with one of two replicas reboots without a drain: a worker's, and the leader's
     isolation   the worker of a pinned task loses the managers
     crash       the only replica crashes while the only manager is down, or two of three are
@@ -41,7 +42,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.availability_app import INTERVAL_S, STARTUP_S
-from bench.availability_events import EVENTS
+from bench.availability_events import EVENTS, IMAGE_LACKED, IMAGE_PRESENT
 from bench.availability_sick import DISKS, SICK_EVENTS, Figure
 from bench.availability_stage import POOLS, Request, count_failures, host_names
 from bench.previous_release import ROOT, install_release, is_compiled
@@ -52,6 +53,7 @@ _COMPARED: Final = ("restart", "power")
 _DETECTION_S: Final = 10
 _RECOVERY_S: Final = 5 + 5 + STARTUP_S + 1
 """The default restart delay, the worker's allowance, the server's start and its next health check."""
+_PULL_RATIO: Final = Target(1.5, of="ratio")
 _ONLY_CURRENT: Final = ("upgrade", "crash")
 """Releases up to 0.6.0 would leave the crashed task down."""
 
@@ -92,6 +94,7 @@ _OF_POOLS: Final = tuple(each._replace(target=None) for each in _LOSSLESS)
 """A connection ends with its task, so no drain can be lossless for a client that keeps it open."""
 _MEASURES: Final = dict.fromkeys(EVENTS, _LOSSLESS) | {
     "crash": (Measure("serves again after", "s", measure_recovery_s, Target(_RECOVERY_S, "max")),),
+    "pull": (Measure("failures last", "s", measure_outage_s),),
     "power": (
         Measure("failed", "requests", count_failures),
         Measure("failures last", "s", measure_outage_s, Target(1.6)),
@@ -165,6 +168,15 @@ def report_figures(report: Report, setup: Setup, beside: str) -> None:
                 peer=[measure.of(each) for each in theirs[event, case, client]],
                 peer_name=beside,
                 extra={"requests": sum(map(len, runs))},
+            )
+        if case == IMAGE_LACKED:
+            report.figure(
+                f"{case}: failures last, compared, by {client} ({setup})",
+                "s",
+                list(map(measure_outage_s, runs)),
+                _PULL_RATIO,
+                peer=list(map(measure_outage_s, ours.get((event, IMAGE_PRESENT, client), ()))),
+                peer_name="an image that the node has",
             )
 
 

@@ -9,15 +9,21 @@ Appends the line [PROGRAMS, EVENT, case, window] to FILE for each measurement.
 from __future__ import annotations
 
 import json
+import os
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from bench.availability_app import CRASH
 from bench.availability_stage import WORKERS, Stage, Window, note, wait_until
+from tests.registries import Storage, serving
+from tests.unit.image_layouts import file, link, packed
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab import faults, layouts
@@ -33,6 +39,12 @@ _OFF_S: Final = 5.0
 _ISOLATED_S: Final = 25.0
 """Well beyond the 15 s after which a worker is marked down."""
 _BLOCKED_S: Final = 25.0
+_PULLS: Final = 3
+_REGISTRY: Final = "127.0.0.1:5019"
+_LARGE_IMAGE_BYTES: Final = 300 * 10**6
+_USR_LINKS: Final = ("bin", "lib", "lib64")
+IMAGE_LACKED: Final = "stop-first update to a 300 MB image that the node lacks"
+IMAGE_PRESENT: Final = "stop-first update to a 300 MB image that the node has"
 _SPREAD: Final = "--replicas 2 --replicas-max-per-node 1"
 
 
@@ -51,6 +63,36 @@ def drain(stage: Stage) -> Cases:
 
     yield "drain of both stop-first replicas", measure(2, "stop-first")
     yield "drain of the only start-first replica", measure(1, "start-first")
+
+
+def pull(stage: Stage) -> Cases:
+    """Update the only replica to a large image. The images get their programs from the host's /usr."""
+    small, large = (f"{_REGISTRY}/web:{tag}" for tag in ("small", "large"))
+    options = "--constraint node.hostname==w2 --mount type=bind,source=/usr,target=/usr,readonly"
+    with _registry(stage), stage.serving(["w2"], options, image=small):
+        for _ in range(1 if stage.smoke else _PULLS):
+            for case in IMAGE_LACKED, IMAGE_PRESENT:
+                with stage.counting() as window:
+                    stage.update_image(large)
+                yield case, window
+                stage.update_image(small)
+            stage.remove_image(large)
+
+
+@contextmanager
+def _registry(stage: Stage) -> Iterator[None]:
+    """Serve both images on the loopback interfaces of the managers and w2."""
+    with TemporaryDirectory() as folder, ExitStack() as servers:
+        storage, links = (
+            Storage(Path(folder), "web"),
+            packed([link(name, f"usr/{name}") for name in _USR_LINKS]),
+        )
+        data = packed([file("data", os.urandom(1 if stage.smoke else _LARGE_IMAGE_BYTES))])
+        storage.tag("small", storage.image(links))
+        storage.tag("large", storage.image(links, data))
+        for host in (*(each.name for each in stage.lab.of_kind("manager")), "w2"):
+            servers.enter_context(serving(Path(folder), _REGISTRY, partial(stage.lab.popen, host)))
+        yield
 
 
 def reboot(stage: Stage) -> Cases:
@@ -156,6 +198,7 @@ EVENTS: Final[dict[str, Callable[[Stage], Cases]]] = {
     "upgrade": upgrade,
     "restart": restart,
     "drain": drain,
+    "pull": pull,
     "reboot": reboot,
     "isolation": isolate,
     "crash": crash,
@@ -165,10 +208,10 @@ EVENTS: Final[dict[str, Callable[[Stage], Cases]]] = {
 
 
 def main() -> None:
-    file, network, size, first, *steps = sys.argv[1:]
+    path, network, size, first, *steps = sys.argv[1:]
     stage = Stage(Lab.load(), Path(first), smoke=size == "smoke")
     stage.build(encrypted=network == "encrypted")
-    with open(file, "a") as results:
+    with open(path, "a") as results:
         for programs, event in zip(steps[::2], steps[1::2], strict=True):
             note(f"--- {event}, with {programs}")
             stage.programs = Path(programs)

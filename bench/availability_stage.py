@@ -154,7 +154,13 @@ class Stage:
 
     @contextmanager
     def serving(
-        self, hosts: Sequence[str], options: str, *, check: str = _LISTENS, pools: bool = False
+        self,
+        hosts: Sequence[str],
+        options: str,
+        *,
+        check: str = _LISTENS,
+        pools: bool = False,
+        image: str = "host",
     ) -> Iterator[None]:
         """Run the service with one task for each entry of `hosts`, and the clients' requests.
 
@@ -168,7 +174,7 @@ class Stage:
         self._swarmnet(
             f"service create -d --name web --network net --publish 8080:8000 {options}"
             " --env TASK={{.Task.ID}} --health-start-period 60s --health-start-interval 1s --health-cmd",
-            *(check, "host", *_APP, "server", "8000"),
+            *(check, image, *_APP, "server", "8000"),
         )
         wait_until(lambda: self.placement() == sorted(hosts), f"the service runs on {', '.join(hosts)}")
         self.set_availability(others, types.AVAILABILITY_ACTIVE)
@@ -195,6 +201,14 @@ class Stage:
             for each in window[client]:
                 if each.error:
                     note(f"{client}: the request at {each.began_s:.1f} s failed: {each.error}")
+
+    def update_image(self, image: str) -> None:
+        """Update the service's only task, and wait until the clients reach its successor."""
+        self._swarmnet(f"service update -q --update-monitor 1s --image {image} web")
+        self.wait_for_answers(1)
+
+    def remove_image(self, image: str) -> None:
+        self._swarmnet(f"image rm {image}")
 
     def observe(self, seconds: float) -> None:
         time.sleep(0.1 if self.smoke else seconds)

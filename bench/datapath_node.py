@@ -113,6 +113,12 @@ class FakeExecutor:
     def is_alive(self, task_id: str) -> bool:
         return task_id in self._known
 
+    def prepare(self, requests: object) -> None:
+        pass
+
+    def preparation_statuses(self) -> dict[str, dispatcher.TaskStatus]:
+        return {}
+
     def start(self, spec: TaskSpec) -> None:
         running = types.TASK_STATE_RUNNING
         self._known[spec.task_id] = dispatcher.TaskStatus(task_id=spec.task_id, state=running)

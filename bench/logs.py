@@ -70,7 +70,11 @@ class CallbackTimer:
 async def _read(socket: Path, answers: int, timer: CallbackTimer) -> tuple[float, float, int]:
     """Read the log. Return the memory growth in MiB, the longest callback in seconds, and the bytes read."""
     client = EngineContainers(
-        Engine(f"unix://{socket}"), socket.parent, SecretFiles(socket.parent / "f"), lambda: None
+        Engine(f"unix://{socket}"),
+        socket.parent,
+        SecretFiles(socket.parent / "f"),
+        lambda: None,
+        socket.parent,
     )
     await client.adopt(lambda *_: None)
     before, read_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, 0

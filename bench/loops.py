@@ -17,6 +17,7 @@ from typing import Final
 
 from bench.loops_service import OneService
 from bench.report import Report, Target, new_parser, parse, reporting
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -28,7 +29,6 @@ from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.creation import put_network
 from swarmnet.manager.network.keymanager import KeyManager
 from swarmnet.manager.orchestrator.allocator import Allocator
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.reaper import Reaper
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 
@@ -44,7 +44,9 @@ class Swarm:
     def __init__(self, networks: int) -> None:
         self.state = new_state()
         keys = KeyManager(Acknowledgements(self.state))
-        self.plans = [each.plan for each in (Orchestrator(), Allocator(), Scheduler(), Reaper(), keys)]
+        self.plans = [
+            each.plan for each in (trusting_orchestrator(), Allocator(), Scheduler(), Reaper(), keys)
+        ]
         local.fill(self.state, *(local.node(f"w{n}", n) for n in range(1, WORKERS + 1)))
         for number in range(networks):
             self.network(f"n{number}")

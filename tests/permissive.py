@@ -4,8 +4,14 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from swarmnet.manager.dispatcher.uplink import Link
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.raft.transport.trust import Trust
 from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
+
+
+def trusting_orchestrator() -> Orchestrator:
+    """Return an orchestrator that takes every stored task state as current, and asks no worker."""
+    return Orchestrator(unreported=lambda service_id: (), roll_call=lambda node_ids: {})
 
 
 def trust_all(certificate, established):

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.e2e.labs import Swarm
-from tests.registries import Storage, busybox, password_auth, serving
+from tests.e2e.labs import Swarm, run_cli_on
+from tests.registries import Storage, busybox, digest_of, password_auth, serving
 from tests.unit.image_layouts import file, packed
 from tests.waiting import eventually
 
@@ -83,3 +83,47 @@ def test_tasks_pull_the_digest_that_the_tag_had_at_creation(
     eventually(lambda: not any(row["Tasks"] for row in swarm.rows("image ls")), "the tasks have ended")
     swarm.ask(f"image rm {address}/app")
     assert not swarm.rows("image ls")
+
+
+def test_task_keeps_serving_while_its_successor_cannot_start(
+    swarm: Swarm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address, storage = "127.0.0.1:5018", Storage(tmp_path, "app")
+    login = {"auths": {address: {"auth": b64encode(b"me:correct horse").decode()}}}
+    (tmp_path / "config.json").write_text(json.dumps(login))
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    layers = {tag: packed([*busybox(), file("version", tag.encode())]) for tag in ("old", "new", "broken")}
+    for tag, layer in layers.items():
+        storage.tag(tag, storage.image(layer))
+    storage.path(digest_of(layers["broken"])).unlink()
+
+    def running() -> list[str]:
+        return [task["ID"] for task in swarm.running_tasks("app")]
+
+    with ExitStack() as stack:
+        for host in swarm.lab.hosts:
+            stack.enter_context(
+                serving(tmp_path, address, partial(swarm.lab.popen, host.name), auth=password_auth(tmp_path))
+            )
+        options = "--name app --update-monitor 1s --rollback-monitor 1s --with-registry-auth"
+        swarm.ask(f"service create -q {options} {address}/app:old busybox sleep 600")
+        first = running()
+
+        swarm.ask("service update -d --log-driver gelf app")
+        reason = "no log driver 'gelf' for process tasks"
+        eventually(lambda: reason in run_cli_on(swarm.lab, "m1", "status").out, "status says why")
+        assert "`swarmnet service rollback app`" in run_cli_on(swarm.lab, "m1", "status").out
+        assert reason in swarm.ask("service ps --no-trunc app")
+        swarm.ask("service rollback -q app")
+        assert running() == first
+
+        failed = run_cli_on(swarm.lab, "m1", f"service update --image {address}/app:broken app")
+        assert (failed.status, "update paused" in failed.err) == (1, True)
+        assert "cannot pull image" in swarm.ask("service ps --no-trunc app")
+        assert running() == first
+
+        assert "has its image" in swarm.ask(f"service update --image {address}/app:new app")
+        assert swarm.ask("exec app.1 busybox cat /version") == "new"
+    swarm.ask("service rm app")
+    eventually(lambda: not any(row["Tasks"] for row in swarm.rows("image ls")), "the tasks have ended")
+    swarm.ask(f"image rm {address}/app:old {address}/app:new")

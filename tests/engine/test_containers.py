@@ -22,6 +22,7 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.worker.orchestrator.docker.client import Engine as Client
 from swarmnet.worker.orchestrator.docker.containers import EngineContainers
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
+from swarmnet.worker.orchestrator.host_health import HostHealth
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.orchestrator.storage_probe import StorageProbe
@@ -61,8 +62,10 @@ class Bench:
 
     def make(self) -> Supervisor:
         files = SecretFiles(self.owner / "files")
-        self.backend = EngineContainers(Client(self.engine.url), self.owner, files, self.changes.set)
-        return Supervisor([self.backend], self.owner, self.changes.set)
+        self.backend = EngineContainers(
+            Client(self.engine.url), self.owner, files, self.changes.set, self.owner
+        )
+        return Supervisor([self.backend], self.owner, self.changes.set, HostHealth())
 
     def start(
         self,

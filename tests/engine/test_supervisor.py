@@ -14,6 +14,7 @@ from tests.waiting import until, until_notified
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.config import RESOLV_CONF
 from swarmnet.worker.orchestrator import supervisor
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.containers import EngineContainers
@@ -21,6 +22,7 @@ from swarmnet.worker.orchestrator.docker.creation import ContainerFactory
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
 from swarmnet.worker.orchestrator.docker.records import Records
 from swarmnet.worker.orchestrator.executors import Executors
+from swarmnet.worker.orchestrator.host_health import HostHealth
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process import shutdown, taskdir
 from swarmnet.worker.orchestrator.process.executor import Executor
@@ -46,10 +48,14 @@ class Node:
 
     async def start_worker(self):
         store = ImageStore(self.folder / "store", self.folder / "images")
-        processes = Executor(self.folder, store, (self.folder,))
+        processes = Executor(self.folder, store, (self.folder,), RESOLV_CONF)
         files = SecretFiles(self.folder / "files")
-        containers = EngineContainers(Engine(self.engine.url), self.folder, files, self.changes.set)
-        self.tasks = Executors(processes, store, self.folder, self.changes.set, containers)
+        containers = EngineContainers(
+            Engine(self.engine.url), self.folder, files, self.changes.set, self.folder
+        )
+        self.tasks = Executors(
+            processes, store, self.folder, self.changes.set, containers, health=HostHealth()
+        )
         await self.tasks.adopt()
         await self.until(lambda: self.tasks.ready)
 

@@ -165,6 +165,12 @@ class SimTasks:
     def is_alive(self, task_id: str) -> bool:
         return task_id in self.known
 
+    def prepare(self, requests: object) -> None:
+        pass
+
+    def preparation_statuses(self) -> dict[str, dispatcher.TaskStatus]:
+        return {}
+
     def start(self, spec: TaskSpec) -> None:
         self.known[spec.task_id] = dispatcher.TaskStatus(task_id=spec.task_id, state=types.TASK_STATE_RUNNING)
 

@@ -11,7 +11,9 @@ from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.orchestrator.last_rules import update_rules
 from swarmnet.core.orchestrator.mounts import local_volumes
+from swarmnet.core.orchestrator.node_features import FEATURES
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.preparation import requested_node
 from swarmnet.core.orchestrator.slots import updates
 from swarmnet.core.orchestrator.slots.volumes import records
 from swarmnet.core.schema import new_state
@@ -38,6 +40,8 @@ class Host:
 
     starts_as: int = RUNNING
     """The state that its tasks reach."""
+    prepares_to: int = types.PREPARATION_STATE_READY
+    """The state that its preparations reach."""
     is_sick: bool = False
     unkillable: set[str] = field(default_factory=set)
 
@@ -67,7 +71,7 @@ class World:
         self.state, self.now = new_state(), local.NOW
         self.hosts = {f"w{n}": Host() for n in range(1, workers + 1)}
         self.starts: list[types.Task] = []
-        capabilities = types.NodeCapabilities(cluster_version=version, memory_bytes=100)
+        capabilities = types.NodeCapabilities(cluster_version=version, memory_bytes=100, features=FEATURES)
         nodes = [local.node(name, int(name[1:]), capabilities=capabilities) for name in self.hosts]
         local.fill(self.state, *nodes, *objects, version=version)
         self.elect()
@@ -118,6 +122,10 @@ class World:
             for id_ in assigned
             if id_ not in waiting
         ]
+        for task in filter(requested_node, self.state.get_index(Placement).preparing_on(node.meta.id)):
+            state = types.PREPARATION_STATE_FAILED if host.is_sick else host.prepares_to
+            answer = types.Preparation(state=state, number=task.preparation.number)
+            reports.append(TaskStatus(task_id=task.meta.id, preparation=answer, host_fault=host.is_sick))
         self.statuses.offer(node.meta.id, reports)
         self.report_volumes(name)
 
@@ -192,9 +200,12 @@ class World:
     def set_spec(self, name, **fields):
         local.edit(self.state, types.Service, f"svc-{name}", lambda service: _with(service.spec, fields))
 
-    def update(self, name):
+    def update(self, name, **spec):
         def change(service):
             service.previous_spec.CopyFrom(service.spec)
+            for field_name in spec:
+                service.spec.ClearField(field_name)
+            service.spec.MergeFrom(types.ServiceSpec(**spec))
             service.spec.force_update += 1
             updates.begin(service, self.now)
 

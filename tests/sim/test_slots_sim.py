@@ -24,6 +24,7 @@ SEEDS = (
     [int(os.environ["SEED"])] if os.environ.get("SEED") else range(int(os.environ.get("SLOT_SEEDS", "12")))
 )
 GOES_ON = {"parallelism": 1, "failure_action": types.FAILURE_ACTION_CONTINUE}
+IMAGE = {"image": "app", "image_digest": "sha256:1"}
 CHANGING = {
     "web": {"networks": ["net-net"]},
     "first": {"update": GOES_ON | {"order": types.UPDATE_ORDER_START_FIRST}, "max_replicas_per_node": 1},
@@ -34,6 +35,8 @@ CHANGING = {
     "db": {"mounts": VOLUME, "stateful": True},
     "pausing": {"update": {"parallelism": 1, "order": types.UPDATE_ORDER_START_FIRST}},
     "single": {"stateful": True},
+    "pulled": IMAGE | {"stateful": True},
+    "pulling": IMAGE | {"update": GOES_ON | {"parallelism": 2}, "max_replicas_per_node": 1},
 }
 PINNED = {"constraints": ["node.hostname==w1"]}
 """w1 is never drained, so only a reboot may interrupt its pinned tasks."""
@@ -106,7 +109,7 @@ class Run:
     def disturb_host(self):
         world, name = self.world, self.rng.choice(list(self.world.hosts))
         host = world.hosts[name]
-        faults = "down", "excuse", "reboot", "drain", "exit", "depart", "sick", "hang"
+        faults = "down", "excuse", "reboot", "drain", "exit", "depart", "sick", "hang", "registry"
         match self.rng.choice([*faults, "back", "back", "back", "activate"]):
             case "down":
                 world.mark_down(name)
@@ -116,6 +119,8 @@ class Run:
                 world.announce(name, self.rng.choice([types.DEPARTURE_RESTART, types.DEPARTURE_SHUTDOWN]))
             case "sick":
                 world.set_fault(name, "its disk is full")
+            case "registry":
+                host.prepares_to = self.rng.choice(types.PreparationState.values()[2:])
             case "hang" if ids := [id_ for id_, e in host.processes.items() if not e.spec.constraints]:
                 host.unkillable.add(self.rng.choice(ids))
             case "back":
@@ -139,7 +144,9 @@ class Run:
     def operate(self):
         match self.rng.choice(["update", "update", "scale", "scale", "elect"]):
             case "update":
-                self.world.update(self.rng.choice([*CHANGING, "agent", "member"]))
+                name = self.rng.choice([*CHANGING, "agent", "member"])
+                image = {"image_digest": f"sha256:{self.rng.randrange(3)}"}
+                self.world.update(name, **(image if "image" in CHANGING.get(name, ()) else {}))
             case "scale":
                 self.world.set_spec(self.rng.choice(list(CHANGING)), replicas=self.rng.choice([0, 1, 2, 2]))
             case "elect":
@@ -148,7 +155,7 @@ class Run:
     def work(self):
         self.world.now += 0.5
         self.world.work(self.rng.choice(list(self.world.hosts)))
-        for name in "db", "single":
+        for name in "db", "single", "pulled":
             slots = [task.slot for task in self.world.processes(name)]
             assert len(slots) == len(set(slots)), f"a slot of {name} runs twice"
 
@@ -156,6 +163,7 @@ class Run:
         world = self.world
         for name in world.hosts:
             world.reconnect(name)
+            world.hosts[name].prepares_to = types.PREPARATION_STATE_READY
             for id_ in sorted(world.hosts[name].unkillable):
                 world.hosts[name].end(id_, types.TASK_STATE_FAILED)
             world.set_fault(name, "")

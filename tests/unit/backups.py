@@ -7,6 +7,7 @@ from functools import cache
 from pathlib import Path
 from unittest.mock import patch
 
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import store_pb2 as store
@@ -18,7 +19,6 @@ from swarmnet.core.store.state import State
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.orchestrator.allocator import Allocator
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 from swarmnet.manager.settings import Settings
 from swarmnet.manager.transitions import recovery
@@ -42,7 +42,7 @@ def snapshot_with(secret: bytes) -> bytes:
     keys = store.ClusterSecrets(root_key_pem=authority.key_pem.reveal(), unlock_key=secret.ljust(32))
     local.edit(state, types.Cluster, "cluster", lambda each: each.MergeFrom(cluster))
     local.edit(state, store.ClusterSecrets, "cluster", lambda each: each.MergeFrom(keys))
-    local.settle(state, Orchestrator().plan, Allocator().plan, Scheduler().plan)
+    local.settle(state, trusting_orchestrator().plan, Allocator().plan, Scheduler().plan)
     return state.freeze()()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -12,9 +13,13 @@ from swarmnet.core.orchestrator.slots import updates
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration, stamp
 from swarmnet.manager.orchestrator import allocator, reaper, scheduler
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
-LOOPS = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan, reaper.Reaper().plan)
+LOOPS = (
+    trusting_orchestrator().plan,
+    allocator.Allocator().plan,
+    scheduler.Scheduler().plan,
+    reaper.Reaper().plan,
+)
 BAD = "X=bad"
 """Tasks with this in their environment fail as soon as they run."""
 HOPELESS = "X=hopeless"

@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.sim.memory_disk import MemoryDisk
 from tests.unit import local_raft as local
 from tests.unit.raft_log import KEY, SMALL, filled, put
@@ -11,7 +12,6 @@ from tests.unit.raft_log import KEY, SMALL, filled, put
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import ResourceExhausted
 from swarmnet.core.schema import new_state
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.raft.storage.journal import Journal
 from swarmnet.manager.raft.storage.segments import Priority
 from swarmnet.manager.reserve import ReserveProposer
@@ -26,7 +26,7 @@ class FullRaft(local.LocalRaft):
 
 
 async def test_removals_pass_but_a_crash_loop_does_not():
-    store, plan = Store(state := new_state()), Orchestrator().plan
+    store, plan = Store(state := new_state()), trusting_orchestrator().plan
     store.attach(ReserveProposer(FullRaft(store), state))
     config = types.Config(meta=types.Meta(id="large"), name="large", data=bytes(100_000))
     local.fill(state, local.node("w1", 1), local.service("crash"), local.service("hog"), config)

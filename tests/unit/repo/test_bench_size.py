@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bench.size_state import Shape, make
+from tests.permissive import trusting_orchestrator
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.entitlement import entitled
@@ -12,7 +13,6 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.orchestrator import scheduler
 from swarmnet.manager.orchestrator.allocator import Allocator
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.reaper import Reaper
 
 SHAPE = Shape(workers=5, networks=3, services=6, replicas=4)
@@ -22,7 +22,7 @@ def test_generated_state_leaves_the_control_loops_idle() -> None:
     state = make(SHAPE).state
     cluster = state.cluster()
     assert cluster is not None
-    for plan in (Orchestrator().plan, Allocator().plan, scheduler.Scheduler().plan, Reaper().plan):
+    for plan in (trusting_orchestrator().plan, Allocator().plan, scheduler.Scheduler().plan, Reaper().plan):
         transaction = Transaction(state)
         plan(transaction, seconds(cluster.meta.updated_at))
         assert not transaction.changed, plan

@@ -202,6 +202,12 @@ class Tasks:
         status = self.known.get(task_id)
         return status is not None and status.state <= types.TASK_STATE_RUNNING
 
+    def prepare(self, requests: object) -> None:
+        self.requests = requests
+
+    def preparation_statuses(self) -> dict[str, dispatcher.TaskStatus]:
+        return {}
+
     def start(self, spec: TaskSpec) -> None:
         self.specs[spec.task_id] = spec
         self.becomes(spec.task_id, types.TASK_STATE_RUNNING)

@@ -41,6 +41,7 @@ from swarmnet.worker.network.interface import (
 )
 from swarmnet.worker.network.keys.scopes import parse_scopes
 from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment
+from swarmnet.worker.orchestrator.preparations import Request
 
 _PROTOCOLS: Final = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp"}
 
@@ -145,13 +146,21 @@ def split_assignment(
         resets_connections=assignment.cluster_version >= Feature.CONNECTION_RESETS.since,
         has_steps=assignment.cluster_version >= Feature.NETWORK_STEPS.since,
     )
+    blobs = {each.id: each.data for each in assignment.blobs}
     tasks = TaskAssignment(
         {id_: each for id_, (each, kind) in converted.items() if kind != dispatcher.TASK_KIND_LEASE},
-        {each.id: each.data for each in assignment.blobs},
+        blobs,
         frozenset(assignment.ended_tasks),
         frozenset(id_ for id_, each in converted.items() if each.kind == dispatcher.TASK_KIND_HOLDER),
+        {each.task_id: _preparation(each, blobs) for each in assignment.preparations},
     )
     return network, tasks
+
+
+def _preparation(request: dispatcher.PreparationRequest, blobs: Mapping[str, bytes]) -> Request:
+    spec = types.ServiceSpec.FromString(request.spec.SerializeToString())  # see AssignmentCache
+    credentials = {id_: blobs[id_] for id_ in blobs.keys() & {spec.registry_auth}}
+    return Request(request.task_id, request.number, spec, credentials)
 
 
 def needed_images(assignment: dispatcher.Assignment) -> set[str] | None:

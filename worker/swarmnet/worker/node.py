@@ -49,6 +49,7 @@ from swarmnet.worker.metrics import Reading
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors, make_store
+from swarmnet.worker.orchestrator.host_health import HostHealth
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.task_spec import has_ended
 from swarmnet.worker.runtime import Datapath, ShowNetworks
@@ -543,7 +544,7 @@ class Worker:
     async def _remove_tasks_and_networks(self, *, comes_back: bool) -> None:
         """Remove any tasks and kernel state that an earlier membership left behind."""
         self._erase_assignment()
-        executor = make_executors(self.config, lambda: None)
+        executor = make_executors(self.config, lambda: None, HostHealth())  # it starts no task
         try:
             await executor.adopt()
             await executor.forget_all()

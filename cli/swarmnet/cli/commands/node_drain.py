@@ -17,10 +17,12 @@ from swarmnet.cli.output.printing import echo, echo_warnings
 from swarmnet.cli.output.stateful_waits import is_waiting, wait_advice
 from swarmnet.core.errors import Conflict
 from swarmnet.core.orchestrator.attached import is_external
+from swarmnet.core.orchestrator.failure_advice import failure_advice, has_crashed, image_advice
 from swarmnet.core.orchestrator.impairments import cut_off_nodes
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.preparation import requested_node
 from swarmnet.core.orchestrator.slots.nodes import is_restarting
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.task_reasons import reason_of
@@ -59,11 +61,29 @@ class Drain:
         echo_warnings(view.warnings)
         self._add_nodes([view.node])
         follow(manager, self, sys.stderr, _STABLE_S)
+        echo_warnings(self._outages())
         if failed := [line for move, line in self._moves() if move is _Move.FAILED]:
             undo = f"swarmnet node update --availability active {shlex.quote(request.ref)}"
             for line in "Error: some tasks did not move.", *failed, f"To end the drain, run `{undo}`.":
                 echo(line, err=True)
         return not failed
+
+    def _outages(self) -> list[str]:
+        """Name each replicated service that the drain has left without a running task, and the cure."""
+        by_service = defaultdict[str, list[types.Task]](list)
+        for (service_id, _), tasks in self._tasks.items():
+            by_service[service_id] += tasks.values()
+        moved = {
+            task.service_id: task for task in self._leaving.values() if task.slot and not is_job(task.spec)
+        }
+        outages = []
+        for service_id, first in moved.items():
+            wanted = filter(is_wanted, by_service[service_id])
+            new_tasks = _newer_than(first, by_service[service_id])
+            if new_tasks and not any(task.state == types.TASK_STATE_RUNNING for task in wanted):
+                cure = _cure(first.spec.name, new_tasks, self._node)
+                outages.append(f"service {first.spec.name} has no running task. {cure}")
+        return outages
 
     def load(self, manager: Manager) -> None:
         self._add_nodes(each.node for each in manager.ListNodes(control_pb2.ListNodesRequest()).nodes)
@@ -114,8 +134,7 @@ class Drain:
 
     def _progress(self, key: _Key) -> tuple[_Move, str]:
         first, tasks = self._leaving[key], list(self._tasks[key].values())
-        since = first.meta.created_at.ToNanoseconds()
-        later = [each for each in tasks if each.meta.created_at.ToNanoseconds() > since]
+        later = _newer_than(first, tasks)
         move, text = (
             _replacement(later, self._cut_off) if first.slot and not is_job(first.spec) else (_Move.DONE, "")
         )
@@ -133,6 +152,22 @@ class Drain:
         return _Move.UNDER_WAY, "; ".join(
             filter(None, ["still serving" if is_wanted(here) else "stopping", text])
         )
+
+
+def _newer_than(first: types.Task, tasks: Iterable[types.Task]) -> list[types.Task]:
+    since = first.meta.created_at.ToNanoseconds()
+    return [each for each in tasks if each.meta.created_at.ToNanoseconds() > since]
+
+
+def _cure(service: str, new_tasks: list[types.Task], node: types.Node) -> str:
+    """Return how a service gets a running task again, judged by the tasks that were to take over."""
+    rejected = [task for task in new_tasks if task.state == types.TASK_STATE_REJECTED and not task.host_fault]
+    if rejected:
+        return image_advice(rejected[-1]) or failure_advice(service, crashed=False)
+    if any(map(has_crashed, new_tasks)):
+        return failure_advice(service, crashed=True)
+    activate = f"swarmnet node update --availability active {shlex.quote(node.meta.id)}"
+    return f"It starts again once another node can take it, or after `{activate}`."
 
 
 def _replacement(tasks: list[types.Task], cut_off: Collection[str]) -> tuple[_Move, str]:
@@ -153,11 +188,15 @@ def _replacement(tasks: list[types.Task], cut_off: Collection[str]) -> tuple[_Mo
             return _Move.DONE, "stays with its data, and is stopped until the node is active"
         return _Move.DONE, f"its replacement is pending: {new.message}"
     if not is_running(new):
-        return _Move.UNDER_WAY, "its replacement is starting" if is_placed(new) else ""
+        return _Move.UNDER_WAY, "its replacement is starting" if is_placed(new) else _preparation(new)
     if new.spec.networks and new.node_id in cut_off:
         return _Move.FAILED, "its replacement runs on a node with blocked paths; see `swarmnet status`"
     left = ", ".join(new.left_behind.names)
     return _Move.DONE, f"replaced, without the data in volume {left}" if left else "replaced"
+
+
+def _preparation(task: types.Task) -> str:
+    return f"its replacement {task.message}" if requested_node(task) else ""
 
 
 def _key(task: types.Task) -> _Key:

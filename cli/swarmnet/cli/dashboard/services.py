@@ -13,6 +13,7 @@ from swarmnet.cli.dashboard.restarts import ENDED
 from swarmnet.cli.dashboard.snapshot import memoized
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.orchestrator.modes import mode_name
+from swarmnet.core.orchestrator.preparation import is_blocked
 from swarmnet.core.orchestrator.task_display import shown_state
 from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.text.plain import plain
@@ -113,7 +114,7 @@ def _problem_tasks(tasks: Iterable[types.Task]) -> Mapping[str, list[types.Task]
         failed = task.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
         waiting = (
             task.state <= types.TASK_STATE_RUNNING
-            and not task.after
+            and (not task.after or is_blocked(task))
             and task.message
             and reason_of(task) != types.TASK_REASON_RESTART_DELAY
         )

@@ -57,6 +57,27 @@ def failure_advice(service: str, *, crashed: bool) -> str:
     return f"Run `swarmnet service ps --no-trunc {shlex.quote(service)}` to see why."
 
 
+def image_advice(rejected: types.Task) -> str:
+    """Return the usual cure if a node may have rejected a task because it could not pull the image, or ""."""
+    name = shlex.quote(rejected.spec.name)
+    if rejected.spec.registry_auth:
+        return (
+            "If its registry token has expired, log in again and run "
+            f"`swarmnet service update --with-registry-auth {name}`."
+        )
+    if rejected.spec.image_digest:
+        return f"If its image is gone from the registry, run `swarmnet service update --image IMAGE {name}`."
+    return ""
+
+
+def blocked_advice(service: str) -> str:
+    """Return the advice for an update whose new task could start nowhere."""
+    return (
+        "The old tasks keep serving. Change the service or a node so that the new task fits, "
+        f"or revert with `swarmnet service rollback {shlex.quote(service)}`."
+    )
+
+
 def paused_advice(service: str) -> str:
     return (
         f"Resume with `swarmnet service update {shlex.quote(service)}`, "

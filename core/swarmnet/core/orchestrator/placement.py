@@ -10,6 +10,8 @@ from typing import TypeAlias, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.attached import task_view
+from swarmnet.core.orchestrator.preparation import is_preparing
+from swarmnet.core.orchestrator.tasks import is_wanted
 
 K = TypeVar("K")
 SlotKey: TypeAlias = tuple[int, str]
@@ -144,11 +146,13 @@ class Placement:
         self._services: dict[str, dict[str, types.Task]] = defaultdict(dict)
         self._unplaced: dict[str, dict[str, types.Task]] = {}
         self._service_loads: dict[str, ServiceLoad] = defaultdict(ServiceLoad)
+        self._preparing: dict[str, dict[str, types.Task]] = {}
         self.names = TaskNames()
 
     def replace(self, old: types.Task | None, new: types.Task | None) -> None:
         """Update the index after a task was created, changed or removed."""
         self._replace_of_service(old, new)
+        self._replace_preparing(old, new)
         if old is None or new is None or (old.slot or old.node_id) != (new.slot or new.node_id):
             if old is not None:
                 self.names.remove(old)
@@ -194,6 +198,28 @@ class Placement:
             del waiting[old.meta.id]
             if not waiting:
                 del self._unplaced[old.service_id]
+
+    def _replace_preparing(self, old: types.Task | None, new: types.Task | None) -> None:
+        if old is not None and is_preparing(old):
+            there = self._preparing[old.preparation.node_id]
+            del there[old.meta.id]
+            if not there:
+                del self._preparing[old.preparation.node_id]
+        if new is not None and is_preparing(new):
+            self._preparing.setdefault(new.preparation.node_id, {})[new.meta.id] = new
+
+    def preparing_on(self, node_id: str) -> Iterable[types.Task]:
+        """Return the unassigned successors for which a node keeps room. "" selects those without a node."""
+        return self._preparing.get(node_id, {}).values()
+
+    def promised(self) -> Iterable[types.Task]:
+        """Return the unassigned successors for which any node keeps room."""
+        return chain.from_iterable(tasks.values() for node_id, tasks in self._preparing.items() if node_id)
+
+    def serving_predecessor(self, task: types.Task) -> types.Task | None:
+        """Return the task that keeps its node until this successor is prepared, if it still does."""
+        old = self.tasks_of(task.service_id).get(task.after) if task.HasField("preparation") else None
+        return old if old is not None and is_on_node(old) and is_wanted(old) else None
 
     def unplaced(self) -> Iterable[types.Task]:
         """Return the unassigned tasks, grouped by service, oldest first within each."""

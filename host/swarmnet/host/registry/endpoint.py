@@ -74,7 +74,9 @@ class Endpoint:
         if status == HTTPStatus.NOT_FOUND and reference:
             text = f"{self._path}{'@' if ':' in reference else ':'}{reference} was not found in {who}"
         elif status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            cause = "the credentials are wrong" if self._credentials else "it needs --with-registry-auth"
+            cause = "it needs --with-registry-auth"
+            if self._credentials:
+                cause = "the credentials are wrong or have expired"
             text = f"{who} denied access to {self._path}: it does not exist, or {cause}"
             if reference and _origin(response.url) != _origin(f"{self._scheme}://{self.server}"):
                 text = f"{self.server} redirected to {who}, which gets no credentials and denied access"

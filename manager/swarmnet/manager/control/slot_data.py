@@ -33,7 +33,8 @@ def waiting_slots(state: State, service: types.Service, now: float) -> Iterator[
     placement, destinations = state.get_index(Placement), Destinations(Transaction(state), now)
     for task in placement.tasks_of(service.meta.id).values():
         node_id = task.node_id if task.unreachable else ""
-        if is_wanted(task) and _is_pending(task) and seconds(task.not_before) <= now:
+        is_next = is_wanted(task) and placement.serving_predecessor(task) is None
+        if is_next and _is_pending(task) and seconds(task.not_before) <= now:
             found = destinations.of(task, lambda *_: True)
             node_id = found.node_id if isinstance(found, Destination) and found.advice else ""
         if node_id:

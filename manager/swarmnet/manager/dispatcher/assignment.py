@@ -25,6 +25,7 @@ from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.last_rules import task_rules
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.orchestrator.preparation import requested_node
 from swarmnet.core.orchestrator.slots.nodes import is_lost, is_restarting
 from swarmnet.core.orchestrator.task_table import as_task_change
 from swarmnet.core.orchestrator.tasks import is_wanted
@@ -277,6 +278,8 @@ class Assignments:
         # A worker also learns of an ended task's removal, because it keeps the task's logs until then.
         tasks: Sequence[types.Task | None] = running if old is not None and new is not None else (old, new)
         node_ids = {each.node_id for each in tasks if each is not None and each.node_id}
+        if _request_of(old) != _request_of(new):
+            node_ids |= set(filter(None, map(requested_node, (old, new))))
         self._invalidate_bases(node_ids)
         return node_ids
 
@@ -345,15 +348,19 @@ class Assignments:
         )
         if not is_lost(node):
             base.MergeFromString(b"".join(encoded_tasks))
-            base.blobs.extend(self._blobs(tasks[each] for each in sorted(tasks)))
+            requested = filter(requested_node, self._state.get_index(Placement).preparing_on(node_id))
+            for task in sorted(requested, key=lambda task: task.meta.id):
+                base.preparations.add(task_id=task.meta.id, number=task.preparation.number, spec=task.spec)
+            credentials = {request.spec.registry_auth for request in base.preparations} - {""}
+            base.blobs.extend(self._blobs((tasks[each] for each in sorted(tasks)), credentials))
         return base
 
-    def _blobs(self, tasks: Iterable[types.Task]) -> list[dispatcher.AssignedBlob]:
-        """Return the secrets, configs and registry credentials of the tasks that are not being stopped."""
+    def _blobs(self, tasks: Iterable[types.Task], credentials: set[str]) -> list[dispatcher.AssignedBlob]:
+        """Return `credentials`, and the secrets, configs and credentials of the tasks that are wanted."""
         tasks = [each for each in tasks if _has_blobs(each.spec) and is_wanted(each)]
         wanted = [task.spec for task in tasks]
         secrets = {each.id for spec in wanted for each in spec.secrets}
-        secrets |= {spec.registry_auth for spec in wanted if spec.registry_auth}
+        secrets |= credentials | {spec.registry_auth for spec in wanted if spec.registry_auth}
         configs = {each.id for spec in wanted for each in spec.configs}
         filled: list[dispatcher.AssignedBlob] = []
         for task in tasks:
@@ -456,6 +463,11 @@ def _outline(network: types.Network) -> bytes:
         attachable=True,
     )
     return dispatcher.Assignment(attachable_networks=[outline]).SerializeToString()
+
+
+def _request_of(task: types.Task | None) -> tuple[object, ...]:
+    """Return what a worker is sent of a task's preparation, which its progress does not change."""
+    return (task.preparation, task.spec) if task is not None and requested_node(task) else ()
 
 
 def _has_blobs(spec: types.ServiceSpec) -> bool:

@@ -15,6 +15,7 @@ from typing import Final
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Unavailable
+from swarmnet.core.orchestrator.preparation import requested_node
 from swarmnet.core.orchestrator.slots.nodes import Presence, presence_of
 from swarmnet.core.store.state import Event
 from swarmnet.manager.dispatcher.assignment import KINDS, Assignments
@@ -42,8 +43,11 @@ _MAX_URGENT_CHANGES: Final = 64
 
 def _nodes_with_own_changes(changes: Iterable[Event]) -> set[str]:
     """Return the ids of the nodes whose own tasks or endpoints changed."""
-    objects = (each for event in changes for each in (event.old, event.new))
-    return {each.node_id for each in objects if isinstance(each, types.Task | types.NetworkEndpoint)}
+    objects = [each for event in changes for each in (event.old, event.new)]
+    preparing = {requested_node(each) for each in objects if isinstance(each, types.Task)}
+    return preparing | {
+        each.node_id for each in objects if isinstance(each, types.Task | types.NetworkEndpoint)
+    }
 
 
 def _prepared(assignments: Assignments, node_id: str, now: Callable[[], float]) -> bool:

@@ -121,7 +121,7 @@ class _Pass:
     def _allocate_task(self, task: types.Task, problems: dict[int, str]) -> bool:
         """Give the task all its addresses, or none and an error message. Report whether the task changed."""
         problem = problems.get(task.spec_version, "")
-        if problem and problem == task.message:
+        if problem and problem == task.message and not task.HasField("preparation"):
             return False
         changed = self._transaction.edit(task)
         del changed.attachments[:]
@@ -130,11 +130,22 @@ class _Pass:
         if problem:
             problems[task.spec_version] = problem
             changed.CopyFrom(task)
+            if self._needs_predecessor_to_stop(task):
+                changed.preparation.state = types.PREPARATION_STATE_READY
             set_task_message(changed, problem, types.TASK_REASON_ADDRESS)
         else:
             changed.state = types.TASK_STATE_PENDING
             set_task_message(changed, *_pending_message(changed))
         return self._put(changed, task)
+
+    def _needs_predecessor_to_stop(self, task: types.Task) -> bool:
+        """Report whether a successor that lacks an address can get one only after its predecessor's end."""
+        if (old := self._transaction.get_index(Placement).serving_predecessor(task)) is None:
+            return False
+        if old.spec.addresses and task.spec.addresses:  # it may be swapping them with another service
+            return True
+        full = self._full_networks.intersection(task.spec.networks)
+        return bool(full) and full.issubset(old.spec.networks)
 
     def _attach(self, task: types.Task, network_id: str) -> str:
         """Add an address on the network to the task. Return an error message, or "" on success."""
@@ -182,8 +193,9 @@ class _Pass:
         return taken
 
     def _recall_leases(self, network_id: str) -> None:
-        if network_id not in self._full_networks and not self.has_recalled:
-            self._full_networks.add(network_id)
+        is_news = network_id not in self._full_networks
+        self._full_networks.add(network_id)
+        if is_news and not self.has_recalled:
             for lease in leases.recall(self._transaction, leases.on_network(self._transaction, network_id)):
                 self.batch.add(lease)
                 self.has_recalled = True
@@ -202,7 +214,7 @@ class _Pass:
 
 def _pending_message(task: types.Task) -> tuple[str, types.TaskReason.ValueType]:
     """Return the status message of an allocated task that waits for its predecessor or its restart delay."""
-    if task.after:
+    if task.after and task.preparation.state != types.PREPARATION_STATE_NEEDS_NODE:
         return waiting_message(task.after), types.TASK_REASON_PREDECESSOR
     if task.HasField("not_before"):
         return wording.TASK_RESTART_DELAY, types.TASK_REASON_RESTART_DELAY

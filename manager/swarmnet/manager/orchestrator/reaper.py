@@ -9,6 +9,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import TASK_HISTORY
 from swarmnet.core.orchestrator.placement import Placement, slot_name
+from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.references import References
 from swarmnet.core.orchestrator.task_table import as_task_change, remove_task
 from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
@@ -112,4 +113,6 @@ def _reapable(tasks: Iterable[types.Task], needed: int) -> Iterator[types.Task]:
                 yield task
         elif is_ended(task) and not is_wanted(task):
             history.append(task)
-    yield from history[:-needed]
+    # Failed preparations must not displace the record that a task may still run.
+    last_assigned = next(filter(was_assigned, reversed(history)), None)
+    yield from (task for task in history[:-needed] if task is not last_assigned)

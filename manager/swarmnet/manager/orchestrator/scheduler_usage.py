@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.constraints import node_value, parse_preference
@@ -31,6 +31,13 @@ class _LazyDict(dict[str, T]):
     def __missing__(self, key: str) -> T:
         value = self[key] = self._make(key)
         return value
+
+
+class _Promise(NamedTuple):
+    """The room that a node keeps for a successor, and its predecessor if that is on another node."""
+
+    room: types.Task
+    departing: types.Task | None
 
 
 class Usage:
@@ -60,6 +67,14 @@ class Usage:
         self.of_service = _LazyDict(of_service)
         self._placement, self._now = placement, now
         self._failures: dict[tuple[str, int], Counter[str]] = {}
+        self._absent: set[str] = set()
+        """The ids of the tasks that `without` leaves out now."""
+        self._promises: dict[str, _Promise] = {}
+        self._uncounted: set[str] = set()
+        """The ids of the promises that only add to the room of a predecessor on the same node."""
+        self.departing: dict[str, Counter[str]] = defaultdict(Counter)
+        """The number of tasks whose successors are promised another node, by service id and node id."""
+        self.all_departing = Counter[str]()
 
     def failures(self, service_id: str, version: int) -> Counter[str]:
         """Count the recent failures of one spec version of a service, by node id."""
@@ -105,33 +120,82 @@ class Usage:
 
     @contextmanager
     def without(self, tasks: Sequence[types.Task]) -> Iterator[None]:
-        """Leave these tasks out of the usage for the duration of the context."""
-        for task in tasks:
+        """Leave these tasks out of the usage for the duration of the context, which may be nested."""
+        present = [task for task in tasks if task.meta.id not in self._absent]
+        for task in present:
+            self._absent.add(task.meta.id)
             self.remove(task)
         try:
             yield
         finally:
-            for task in tasks:
+            for task in present:
+                self._absent.remove(task.meta.id)
                 self.add(task)
 
+    def promise(self, task: types.Task, node_id: str, predecessor: types.Task | None) -> None:
+        """Keep room on a node for an unassigned task. `predecessor` is given if it still has its own room."""
+        stays = predecessor is not None and predecessor.node_id == node_id
+        promise = _Promise(
+            _room_beyond(task, node_id, predecessor if stays else None), None if stays else predecessor
+        )
+        self._promises[task.meta.id] = promise
+        if stays:
+            self._uncounted.add(promise.room.meta.id)
+        self.add(promise.room)
+        self._count_departure(promise, 1)
+
+    def withdraw(self, task: types.Task) -> None:
+        """Free the room that was promised to a task, if any."""
+        if (promise := self._promises.pop(task.meta.id, None)) is not None:
+            self.remove(promise.room)
+            self._uncounted.discard(promise.room.meta.id)
+            self._count_departure(promise, -1)
+
+    def promised_to(self, task: types.Task) -> list[types.Task]:
+        """Return the room that was promised to a task, if any, in the form that `without` takes."""
+        return [self._promises[task.meta.id].room] if task.meta.id in self._promises else []
+
+    def _count_departure(self, promise: _Promise, step: int) -> None:
+        if (old := promise.departing) is not None:
+            self.departing[old.service_id][old.node_id] += step
+            self.all_departing[old.node_id] += step
+
+    def _count(self, task: types.Task, step: int) -> None:
+        if task.meta.id not in self._uncounted:
+            self.tasks[task.node_id] += step
+            self.of_service[task.service_id][task.node_id] += step
+
     def remove(self, task: types.Task) -> None:
-        self.tasks[task.node_id] -= 1
+        self._count(task, -1)
         self.nano_cpus[task.node_id] -= task.spec.reservations.nano_cpus
         self.memory_bytes[task.node_id] -= task.spec.reservations.memory_bytes
         self.host_ports[task.node_id] -= Counter(host_ports(task))
         for each in task.generic_resources:
             self.generic[task.node_id].remove(each)
-        self.of_service[task.service_id][task.node_id] -= 1
 
     def add(self, task: types.Task) -> None:
         """Count a newly assigned task, with its reservations and host ports, against its node."""
-        self.tasks[task.node_id] += 1
+        self._count(task, 1)
         self.nano_cpus[task.node_id] += task.spec.reservations.nano_cpus
         self.memory_bytes[task.node_id] += task.spec.reservations.memory_bytes
         self.host_ports[task.node_id].update(host_ports(task))
         if task.generic_resources:
             self.generic[task.node_id].extend(task.generic_resources)
-        self.of_service[task.service_id][task.node_id] += 1
+
+
+def _room_beyond(task: types.Task, node_id: str, predecessor: types.Task | None) -> types.Task:
+    """Return a task that reserves on a node what `task` needs there, less what its predecessor hands on."""
+    old = predecessor or types.Task()
+    needed, held, held_ports = task.spec.reservations, old.spec.reservations, host_ports(old)
+    room = types.Task(meta=types.Meta(id=f"for {task.meta.id}"), service_id=task.service_id, node_id=node_id)
+    room.spec.reservations.nano_cpus = max(needed.nano_cpus - held.nano_cpus, 0)
+    room.spec.reservations.memory_bytes = max(needed.memory_bytes - held.memory_bytes, 0)
+    room.spec.endpoint.ports.extend(
+        port for port in task.spec.endpoint.ports if (port.protocol, port.published) not in held_ports
+    )
+    for kind, count in sorted((Counter(needed.generic) - Counter(held.generic)).items()):
+        room.generic_resources.add(kind=kind, count=count)
+    return room
 
 
 class Spread:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.moment import steady
+from swarmnet.core.orchestrator.placement import needs_room
 from swarmnet.manager.loops.loop import AGAIN, BATCH
 
 _CHEAP_EVALUATIONS: Final = 1_000
@@ -24,7 +25,8 @@ _PAUSE_S: Final = 10.0
 class TaskGroup(NamedTuple):
     """The key of a group of tasks that fit on exactly the same nodes.
 
-    A task without a service, or for one particular node, is a group of its own.
+    A task without a service, for one particular node, or that may use its predecessor's room is a group of
+    its own.
     """
 
     service_id: str
@@ -36,9 +38,10 @@ class TaskGroup(NamedTuple):
 
 
 def group_of(task: types.Task, avoid: frozenset[str] = frozenset()) -> TaskGroup:
+    inherits_room = task.HasField("preparation") and needs_room(task.spec)
     return TaskGroup(
         task.service_id,
-        "" if task.service_id and not task.node_id else task.meta.id,
+        "" if task.service_id and not (task.node_id or inherits_room) else task.meta.id,
         task.spec_version,
         task.node_id,
         avoid,

@@ -490,6 +490,7 @@ class TaskStatus(_message.Message):
     LOCAL_RESTARTS_FIELD_NUMBER: _builtins.int
     HOST_FAULT_FIELD_NUMBER: _builtins.int
     UNKILLABLE_FIELD_NUMBER: _builtins.int
+    PREPARATION_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     state: _types_pb2.TaskState.ValueType
     message: _builtins.str
@@ -518,6 +519,10 @@ class TaskStatus(_message.Message):
     def local_restarts(self) -> _types_pb2.LocalRestarts:
         """as in Task. Since 0.7.0"""
 
+    @_builtins.property
+    def preparation(self) -> _types_pb2.Preparation:
+        """instead of `state`, in the answer to a PreparationRequest. Since 0.8.0"""
+
     def __init__(
         self,
         *,
@@ -535,10 +540,11 @@ class TaskStatus(_message.Message):
         local_restarts: _types_pb2.LocalRestarts | None = ...,
         host_fault: _builtins.bool = ...,
         unkillable: _builtins.bool = ...,
+        preparation: _types_pb2.Preparation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["local_restarts", b"local_restarts"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["local_restarts", b"local_restarts", "preparation", b"preparation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_fault", b"host_fault", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "local_restarts", b"local_restarts", "message", b"message", "network_incomplete", b"network_incomplete", "reason", b"reason", "retained", b"retained", "state", b"state", "task_id", b"task_id", "unkillable", b"unkillable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_fault", b"host_fault", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "local_restarts", b"local_restarts", "message", b"message", "network_incomplete", b"network_incomplete", "preparation", b"preparation", "reason", b"reason", "retained", b"retained", "state", b"state", "task_id", b"task_id", "unkillable", b"unkillable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1363,6 +1369,7 @@ class Assignment(_message.Message):
     DEPARTURE_FIELD_NUMBER: _builtins.int
     PUBLIC_ADDRESS_FIELD_NUMBER: _builtins.int
     INVENTORY_TAG_FIELD_NUMBER: _builtins.int
+    PREPARATIONS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
@@ -1460,6 +1467,10 @@ class Assignment(_message.Message):
     def removed_kept_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """with `delta`: the names that have left `kept_images`"""
 
+    @_builtins.property
+    def preparations(self) -> _containers.RepeatedCompositeFieldContainer[Global___PreparationRequest]:
+        """all of them, even with `delta`. Since 0.8.0"""
+
     def __init__(
         self,
         *,
@@ -1496,10 +1507,11 @@ class Assignment(_message.Message):
         departure: _types_pb2.Departure.ValueType = ...,
         public_address: _builtins.str = ...,
         inventory_tag: _builtins.int = ...,
+        preparations: _abc.Iterable[Global___PreparationRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "departure", b"departure", "drained", b"drained", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "has_kept_images", b"has_kept_images", "heartbeat_period_ms", b"heartbeat_period_ms", "inventory_tag", b"inventory_tag", "kept_images", b"kept_images", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "public_address", b"public_address", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_kept_images", b"removed_kept_images", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "departure", b"departure", "drained", b"drained", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "has_kept_images", b"has_kept_images", "heartbeat_period_ms", b"heartbeat_period_ms", "inventory_tag", b"inventory_tag", "kept_images", b"kept_images", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "preparations", b"preparations", "public_address", b"public_address", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_kept_images", b"removed_kept_images", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1552,6 +1564,37 @@ class ManagerAddress(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ManagerAddress: _TypeAlias = ManagerAddress  # noqa: Y015
+
+@_typing.final
+class PreparationRequest(_message.Message):
+    """A request to check a task's options and to get its image ready, before the task is assigned. It entitles the node to
+    the registry credentials, but to no secret, endpoint or key.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    number: _builtins.int
+    """as in Preparation"""
+    @_builtins.property
+    def spec(self) -> _types_pb2.ServiceSpec: ...
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        number: _builtins.int = ...,
+        spec: _types_pb2.ServiceSpec | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "spec", b"spec", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreparationRequest: _TypeAlias = PreparationRequest  # noqa: Y015
 
 @_typing.final
 class AssignedTask(_message.Message):

@@ -518,6 +518,35 @@ TASK_STATE_REMOVE: TaskState.ValueType  # 10
 """desired state only: stop the task, then delete it"""
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 
+class _PreparationState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _PreparationStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PreparationState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    PREPARATION_STATE_UNSPECIFIED: _PreparationState.ValueType  # 0
+    PREPARATION_STATE_NEEDS_NODE: _PreparationState.ValueType  # 1
+    """it has no node yet; the task's message says if it fits nowhere"""
+    PREPARATION_STATE_REQUESTED: _PreparationState.ValueType  # 2
+    """its node pulls and unpacks the image"""
+    PREPARATION_STATE_READY: _PreparationState.ValueType  # 3
+    """the predecessor may stop. Without a node, it has to make room first"""
+    PREPARATION_STATE_FAILED: _PreparationState.ValueType  # 4
+    """the task is REJECTED, and was never assigned"""
+
+class PreparationState(_PreparationState, metaclass=_PreparationStateEnumTypeWrapper): ...
+
+PREPARATION_STATE_UNSPECIFIED: PreparationState.ValueType  # 0
+PREPARATION_STATE_NEEDS_NODE: PreparationState.ValueType  # 1
+"""it has no node yet; the task's message says if it fits nowhere"""
+PREPARATION_STATE_REQUESTED: PreparationState.ValueType  # 2
+"""its node pulls and unpacks the image"""
+PREPARATION_STATE_READY: PreparationState.ValueType  # 3
+"""the predecessor may stop. Without a node, it has to make room first"""
+PREPARATION_STATE_FAILED: PreparationState.ValueType  # 4
+"""the task is REJECTED, and was never assigned"""
+Global___PreparationState: _TypeAlias = PreparationState  # noqa: Y015
+
 class _TaskReason:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -526,7 +555,7 @@ class _TaskReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskReason
     DESCRIPTOR: _descriptor.EnumDescriptor
     TASK_REASON_UNSPECIFIED: _TaskReason.ValueType  # 0
     TASK_REASON_PREDECESSOR: _TaskReason.ValueType  # 1
-    """PENDING: it waits for the task `after` to stop"""
+    """PENDING: it waits for the task `after` to stop, or prepares for that"""
     TASK_REASON_RESTART_DELAY: _TaskReason.ValueType  # 2
     """PENDING: it waits until `not_before`"""
     TASK_REASON_PULLING: _TaskReason.ValueType  # 3
@@ -545,7 +574,7 @@ class TaskReason(_TaskReason, metaclass=_TaskReasonEnumTypeWrapper):
 
 TASK_REASON_UNSPECIFIED: TaskReason.ValueType  # 0
 TASK_REASON_PREDECESSOR: TaskReason.ValueType  # 1
-"""PENDING: it waits for the task `after` to stop"""
+"""PENDING: it waits for the task `after` to stop, or prepares for that"""
 TASK_REASON_RESTART_DELAY: TaskReason.ValueType  # 2
 """PENDING: it waits until `not_before`"""
 TASK_REASON_PULLING: TaskReason.ValueType  # 3
@@ -3724,6 +3753,7 @@ class Task(_message.Message):
     UNKILLABLE_FIELD_NUMBER: _builtins.int
     EVICTION_WAIT_FIELD_NUMBER: _builtins.int
     EVICTION_WAIT_IS_QUORUM_FIELD_NUMBER: _builtins.int
+    PREPARATION_FIELD_NUMBER: _builtins.int
     EXPECTED_DATA_FIELD_NUMBER: _builtins.int
     ACCEPTS_EMPTY_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
@@ -3815,6 +3845,10 @@ class Task(_message.Message):
         """unset if there were none. Since 0.7.0"""
 
     @_builtins.property
+    def preparation(self) -> Global___Preparation:
+        """until it is assigned, if the task `after` served while it got ready. Since 0.8.0"""
+
+    @_builtins.property
     def expected_data(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpectedData]:
         """set with its node. Since 0.8.0"""
 
@@ -3857,16 +3891,48 @@ class Task(_message.Message):
         unkillable: _builtins.bool = ...,
         eviction_wait: _builtins.str = ...,
         eviction_wait_is_quorum: _builtins.bool = ...,
+        preparation: Global___Preparation | None = ...,
         expected_data: _abc.Iterable[Global___ExpectedData] | None = ...,
         accepts_empty: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "meta", b"meta", "not_before", b"not_before", "preparation", b"preparation", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_empty", b"accepts_empty", "after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "eviction_wait", b"eviction_wait", "eviction_wait_is_quorum", b"eviction_wait_is_quorum", "exit_code", b"exit_code", "expected_data", b"expected_data", "generic_resources", b"generic_resources", "host_fault", b"host_fault", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unkillable", b"unkillable", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_empty", b"accepts_empty", "after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "eviction_wait", b"eviction_wait", "eviction_wait_is_quorum", b"eviction_wait_is_quorum", "exit_code", b"exit_code", "expected_data", b"expected_data", "generic_resources", b"generic_resources", "host_fault", b"host_fault", "host_restarted", b"host_restarted", "kept", b"kept", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "preparation", b"preparation", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unkillable", b"unkillable", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class Preparation(_message.Message):
+    """How far the successor in a stop-first update or eviction has come while its predecessor serves. The successor is not
+    assigned until the predecessor has ended.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    state: Global___PreparationState.ValueType
+    node_id: _builtins.str
+    """the node that is expected to run it, and keeps room for it"""
+    number: _builtins.int
+    """how often a node was chosen, so that a report cannot answer a later request"""
+    def __init__(
+        self,
+        *,
+        state: Global___PreparationState.ValueType = ...,
+        node_id: _builtins.str = ...,
+        number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "number", b"number", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Preparation: _TypeAlias = Preparation  # noqa: Y015
 
 @_typing.final
 class LocalRestarts(_message.Message):

@@ -4,6 +4,7 @@ import asyncio
 import json
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.tools.stack_state import connect
 from tests.unit import local_raft as local
 from tests.unit.control_api import make_swarm
@@ -17,7 +18,6 @@ from swarmnet.core.errors import AlreadyExists
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.network.allocator import claim_address
 from swarmnet.manager.orchestrator.allocator import Allocator
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def host(swarm, tmp_path, capsys, monkeypatch):
 
         def allocating(request, answer=host.fake.answers["CreateService"][0]):
             response = answer(request)
-            local.settle(swarm.state, Orchestrator().plan, Allocator().plan)
+            local.settle(swarm.state, trusting_orchestrator().plan, Allocator().plan)
             return response
 
         host.fake.answers["CreateService"] = [allocating]
@@ -114,7 +114,7 @@ def test_previous_address_is_reserved_until_the_update_ends(host, swarm):
     create(host, "db", "name=plain,ip=10.0.2.53", "--replicas=0")
     update(host, "--network-add=name=plain,ip=10.0.2.54")
     assert "reserved for service db" in create(host, "next").err
-    local.settle(swarm.state, Orchestrator().plan)
+    local.settle(swarm.state, trusting_orchestrator().plan)
     assert create(host, "next").status == 0
     assert "reserved for service next" in host.swarmnet("service", "rollback", "-d", "db").err
 

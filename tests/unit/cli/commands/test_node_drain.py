@@ -53,7 +53,7 @@ def test_wait_ends_with_the_result_of_the_replacement(host, state, status, text)
         host.fake.events.put(control.WatchEvent(index=1, task=each))
     result = host.swarmnet(*DRAIN)
     assert "web.1: still serving" in result.err
-    assert f"web.1: {text}" in result.err.splitlines()[-2:]
+    assert [line for line in result.err.splitlines() if line.startswith("web.1")][-1] == f"web.1: {text}"
     assert result.status == status
 
 
@@ -100,3 +100,24 @@ def test_forced_drain_says_that_a_stateful_task_may_not_have_exited(host):
     host.fake.events.put(control.WatchEvent(index=1, task=task(1, types.TASK_STATE_ORPHANED)))
     result = host.swarmnet(*DRAIN, "--force")
     assert (result.status, result.err.splitlines()[-1]) == (0, "web.1: may still be shutting down")
+
+
+@pytest.mark.parametrize(
+    ("state", "spec", "cure"),
+    [
+        (types.TASK_STATE_REJECTED, {"registry_auth": "id"}, "service update --with-registry-auth web"),
+        (types.TASK_STATE_REJECTED, {"image_digest": "sha256:1"}, "service update --image IMAGE web"),
+        (types.TASK_STATE_REJECTED, {}, "service ps --no-trunc web"),
+        (types.TASK_STATE_FAILED, {}, "service logs web"),
+        (types.TASK_STATE_PENDING, {}, "node update --availability active node-w1"),
+    ],
+)
+@pytest.mark.parametrize("has_other_replica", [False, True])
+def test_wait_names_a_service_left_without_a_task_and_the_cure(host, state, spec, cure, has_other_replica):
+    new, other = task(2, state, message="why"), task(3, RUNNING)
+    new.spec.MergeFrom(types.ServiceSpec(**spec))
+    other.slot = 2
+    for each in *[other] * has_other_replica, new, task(1, SHUTDOWN):
+        host.fake.events.put(control.WatchEvent(index=1, task=each))
+    warnings = [line for line in host.swarmnet(*DRAIN).err.splitlines() if "web has no running task" in line]
+    assert [f"`swarmnet {cure}`" in line for line in warnings] == [True] * (not has_other_replica)

@@ -6,6 +6,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.released_state.record import FOLDER, PASSPHRASE, SECRET, has_stateful_services
 from tests.unit import local_raft as local
 
@@ -23,7 +24,6 @@ from swarmnet.host.daemon.directories import claim
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
 from swarmnet.manager.orchestrator.allocator import Allocator
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 from swarmnet.manager.settings import Settings
 from swarmnet.manager.transitions.recovery import become_only_manager, revoke_credentials, state_on_disk
@@ -119,7 +119,7 @@ def test_stateful_slots_keep_their_node_beside_an_idle_one(recorded: Path, upgra
     local.report(state, crashed.meta.id, types.TASK_STATE_FAILED)
     local.edit(state, types.Service, services["stopped"], lambda each: setattr(each.spec, "replicas", 1))
     local.edit(state, types.Service, services["web"], lambda each: setattr(each.spec, "replicas", 2))
-    plans = Orchestrator().plan, Allocator().plan, Scheduler().plan
+    plans = trusting_orchestrator().plan, Allocator().plan, Scheduler().plan
     for delay_s in (60, 120):  # the second pass is after the restart delay
         local.settle(state, *plans, now=crashed.started_at.seconds + delay_s)
 

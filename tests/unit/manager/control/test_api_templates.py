@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, create_service, make_api, make_swarm
 
@@ -14,7 +15,6 @@ from swarmnet.core.limits import MAX_FILLED_BYTES, MAX_PLACEHOLDERS
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.orchestrator import allocator, scheduler
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.store import Store
 
 PASSWORD = b"correct \xff horse"
@@ -38,7 +38,7 @@ async def make_config(api: Control, data: bytes, driver: str = "golang") -> None
 def assigned(swarm: Store) -> dispatcher.Assignment:
     """Place all tasks and return w1's assignment."""
     state = swarm.state
-    local.settle(state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
+    local.settle(state, trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
     assignments = Assignments(state, ())
     node = assignments.node("node-w1")
     assert node is not None

@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
@@ -39,7 +40,7 @@ from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, sched
 from swarmnet.manager.store import Store
 
 _PLANS = (
-    (orchestrator.KINDS, orchestrator.Orchestrator().plan),
+    (orchestrator.KINDS, trusting_orchestrator().plan),
     (allocator.KINDS, allocator.Allocator().plan),
     (scheduler.KINDS, scheduler.Scheduler().plan),
     (reaper.KINDS, reaper.Reaper().plan),

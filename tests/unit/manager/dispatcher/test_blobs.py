@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -19,7 +20,6 @@ from swarmnet.manager.dispatcher.assignment import Assignments, NodeAssignment
 from swarmnet.manager.dispatcher.network_view import NetworkView, Peer
 from swarmnet.manager.dispatcher.session import WorkerSession
 from swarmnet.manager.orchestrator import allocator, scheduler
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
 PASSWORD = b"correct horse"
 NO_KEYS = SecretBytes(b"")
@@ -98,7 +98,7 @@ def test_node_gets_a_tasks_blobs_until_the_task_is_stopped() -> None:
     data = [store.SecretData(meta=types.Meta(id=id_), data=PASSWORD) for id_ in ("s", "unused")]
     service = local.service("db", secrets=secrets, constraints=["node.hostname==w1"])
     local.fill(state, local.node("w1", 1), local.node("w2", 2), *data, service)
-    local.settle(state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
+    local.settle(state, trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
 
     def held_by(node_id: str) -> list[str]:
         assignments = Assignments(state, ())
@@ -108,5 +108,5 @@ def test_node_gets_a_tasks_blobs_until_the_task_is_stopped() -> None:
 
     assert (held_by("node-w1"), held_by("node-w2")) == (["s"], [])
     local.remove(state, types.Service, "svc-db")
-    local.settle(state, Orchestrator().plan)
+    local.settle(state, trusting_orchestrator().plan)
     assert held_by("node-w1") == []

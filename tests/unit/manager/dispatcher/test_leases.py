@@ -8,6 +8,7 @@ from ipaddress import ip_address
 from typing import Any
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.control_api import FakeManagers, make_api
@@ -35,7 +36,6 @@ from swarmnet.manager.dispatcher.statuses import Statuses
 from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, EndpointKeys, replace_endpoint_key
 from swarmnet.manager.network.keymanager import rekey_without
 from swarmnet.manager.orchestrator.allocator import Allocator
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.reaper import Reaper
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 from swarmnet.manager.store import Store
@@ -59,7 +59,9 @@ class Scene:
         self.api = make_api(self.store, FakeManagers())
         self.attachments = attachments.Attachments(self.store, lambda *_: None)
         self.statuses = Statuses(self.state)
-        self._plans = [e.plan for e in (self.statuses, Orchestrator(), Allocator(), Scheduler(), Reaper())]
+        self._plans = [
+            e.plan for e in (self.statuses, trusting_orchestrator(), Allocator(), Scheduler(), Reaper())
+        ]
 
     def settle(self) -> None:
         local.settle(self.state, *self._plans)
@@ -177,7 +179,9 @@ async def test_lease_resumed_during_a_node_removal_makes_it_retry(scene: Scene) 
     scene.change_node(**DOWN)
     local.edit(scene.state, types.Node, W1, lambda node: setattr(node, "state", types.NODE_STATE_READY))
     assert is_rejected_after(
-        scene.state, lambda t: Orchestrator().plan(t, local.NOW), lambda t: rekey_without(t, W1, "removed")
+        scene.state,
+        lambda t: trusting_orchestrator().plan(t, local.NOW),
+        lambda t: rekey_without(t, W1, "removed"),
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import islice
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import shared_pb2 as shared
@@ -17,7 +18,6 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.assigned_tasks import fill_task
 from swarmnet.manager.orchestrator.allocator import Allocator
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 
 SUBNET = types.Subnet(cidr="10.0.1.0/29")
@@ -35,7 +35,7 @@ def test_signed_name_is_the_hostname_that_the_task_gets(name: str, template: str
     state, service = new_state(), local.service(name, 1, ["net-net"])
     service.spec.hostname = template
     local.fill(state, local.node("w1", 1), local.network("net"), service)
-    local.settle(state, Orchestrator().plan, Allocator().plan, Scheduler().plan)
+    local.settle(state, trusting_orchestrator().plan, Allocator().plan, Scheduler().plan)
     (task,) = local.tasks(state)
     (interface,) = task.attachments
     assert signed_names(interface.names, interface.signature) == (hostname, f"{name}.1")

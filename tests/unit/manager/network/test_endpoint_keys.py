@@ -6,6 +6,7 @@ from ipaddress import ip_address
 from typing import cast
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 
@@ -24,7 +25,6 @@ from swarmnet.manager.loops.loop import AGAIN
 from swarmnet.manager.network import endpoint_keys
 from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, OVERLAP_S, EndpointKeys, replace_endpoint_key
 from swarmnet.manager.orchestrator import allocator, scheduler
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.store import Store
 from swarmnet.manager.transitions.recovery import become_only_manager
 
@@ -38,7 +38,7 @@ def swarm(count: int = 3) -> State:
     objects = local.node("w1", 1), local.network("net"), local.service("web", count, ["net-net"])
     local.fill(state, MANAGER, *objects)
     local.edit(state, types.Cluster, "cluster", lambda c: setattr(c, "endpoint_public_key", public_key(OLD)))
-    local.settle(state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
+    local.settle(state, trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
     return state
 
 
@@ -133,7 +133,7 @@ def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a
 
 def test_numbers_grow_with_each_assignment_of_an_address() -> None:
     state = swarm(1)
-    plans = Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan
+    plans = trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan
     local.edit(state, types.Network, "net-net", lambda n: setattr(n.subnets[0], "ip_range", "10.0.1.0/30"))
     seen = []
     for _ in range(3):

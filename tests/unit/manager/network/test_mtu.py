@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 
@@ -17,7 +18,6 @@ from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.network.mtu import NetworkMtus
 from swarmnet.manager.network.steps import request_encryption
 from swarmnet.manager.orchestrator import allocator, scheduler
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
 
 def narrow(mtu, peer="w2"):
@@ -40,7 +40,9 @@ class Swarm:
         self.state, self._loop = new_state(), NetworkMtus()
         nodes = (local.node(f"w{each}", each, capabilities={"underlay_mtu": 1500}) for each in on)
         local.fill(self.state, *nodes, local.network("net", cidr), local.service("web", len(on), ["net-net"]))
-        local.settle(self.state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
+        local.settle(
+            self.state, trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan
+        )
         local.put(self.state, local.node("w3", 3, capabilities={"underlay_mtu": 1000}))
         local.set_version(self.state, version)
         assert self.mtu() == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, create_service, make_api, make_swarm, named
 
@@ -14,10 +15,14 @@ from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.orchestrator import allocator, reaper, scheduler
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.store import Store
 
-ALL = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan, reaper.Reaper().plan)
+ALL = (
+    trusting_orchestrator().plan,
+    allocator.Allocator().plan,
+    scheduler.Scheduler().plan,
+    reaper.Reaper().plan,
+)
 COMPLETE, FAILED = types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -15,9 +16,14 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import duration, seconds
 from swarmnet.manager.loops.loop import AGAIN, BATCH
 from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler
-from swarmnet.manager.orchestrator.orchestrator import _MAX_CHANGED, Orchestrator
+from swarmnet.manager.orchestrator.orchestrator import _MAX_CHANGED
 
-ALL = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan, reaper.Reaper().plan)
+ALL = (
+    trusting_orchestrator().plan,
+    allocator.Allocator().plan,
+    scheduler.Scheduler().plan,
+    reaper.Reaper().plan,
+)
 
 
 def swarm(*objects: object, workers: int = 3) -> State:
@@ -83,9 +89,9 @@ def test_removing_a_service_removes_its_tasks() -> None:
 def test_large_service_is_created_in_batches() -> None:
     state = new_state()
     local.fill(state, local.service("web", 2 * BATCH + 50))
-    local.commit(state, lambda t: Orchestrator().plan(t, local.NOW))
+    local.commit(state, lambda t: trusting_orchestrator().plan(t, local.NOW))
     assert len(local.tasks(state)) == _MAX_CHANGED
-    local.settle(state, Orchestrator().plan)
+    local.settle(state, trusting_orchestrator().plan)
     assert len(local.tasks(state)) == 2 * BATCH + 50
 
 
@@ -323,7 +329,7 @@ class PassRecorder:
 
 def test_pass_examines_only_affected_services(monkeypatch: pytest.MonkeyPatch) -> None:
     recorder = PassRecorder(monkeypatch)
-    plans = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
+    plans = (trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
     state = new_state()
     pinned = local.service("pinned", constraints=["node.labels.zone==a"])
     everywhere = local.service("everywhere", 0, mode=types.SERVICE_MODE_GLOBAL)
@@ -351,7 +357,7 @@ def test_pass_examines_only_affected_services(monkeypatch: pytest.MonkeyPatch) -
 
 def test_many_changes_are_processed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(orchestrator, "_MAX_EXAMINED", 10)
-    recorder, plan = PassRecorder(monkeypatch), Orchestrator().plan
+    recorder, plan = PassRecorder(monkeypatch), trusting_orchestrator().plan
     state = new_state()
     local.fill(state, *(local.service(f"s{number}", 0) for number in range(35)))
     passes = []
@@ -361,7 +367,7 @@ def test_many_changes_are_processed_in_batches(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_removed_global_service_is_forgotten() -> None:
-    state, loop = new_state(), Orchestrator()
+    state, loop = new_state(), trusting_orchestrator()
     local.fill(state, local.service("web", mode=types.SERVICE_MODE_GLOBAL))
     local.settle(state, loop.plan)
     local.remove(state, types.Service, "svc-web")

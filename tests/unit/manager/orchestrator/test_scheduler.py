@@ -7,6 +7,7 @@ from ipaddress import ip_address
 from typing import Any
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -20,9 +21,8 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.orchestrator import allocator, scheduler
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
-ALL = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
+ALL = (trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
 NO_ESP = types.NodeCapabilities(esp=False, esp_reason="no module esp4\nLoad it.", images=["host"])
 
 
@@ -204,7 +204,7 @@ def test_node_being_promoted_gets_no_task() -> None:
 def test_assignment_is_rejected_if_node_changed_concurrently() -> None:
     state = new_state()
     local.fill(state, local.node("w1", 1), local.service("web"))
-    local.settle(state, Orchestrator().plan, allocator.Allocator().plan)
+    local.settle(state, trusting_orchestrator().plan, allocator.Allocator().plan)
     late = Transaction(state)
     scheduler.Scheduler().plan(late, local.NOW)
     local.edit(state, types.Node, "node-w1", lambda n: setattr(n, "fenced", True))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -14,7 +15,6 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.orchestrator import allocator, scheduler
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.scheduler_usage import parse_preference
 
 GIB = 1 << 30
@@ -23,7 +23,7 @@ GIB = 1 << 30
 def swarm(*objects: object) -> State:
     state = new_state()
     local.fill(state, *objects)
-    local.settle(state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
+    local.settle(state, trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
     return state
 
 
@@ -63,7 +63,7 @@ def test_generic_resources_are_assigned_and_released() -> None:
         "DOCKER_RESOURCE_GPU=b",
     ]
     local.report(state, placed["b"].meta.id, types.TASK_STATE_COMPLETE)
-    local.settle(state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
+    local.settle(state, trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
     running = [task for task in local.tasks(state) if task.node_id and task.state < types.TASK_STATE_COMPLETE]
     assert sorted(task.generic_resources[0].names[0] for task in running) == ["a", "b"]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -13,7 +14,6 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.orchestrator import allocator, scheduler, scheduler_filters
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 
 LARGE = types.Resources(nano_cpus=8 * 10**9)
@@ -30,7 +30,7 @@ class Swarm:
     def __init__(self, *objects: object) -> None:
         self.state = new_state()
         self.scheduler = Scheduler()
-        self._others = Orchestrator().plan, allocator.Allocator().plan
+        self._others = trusting_orchestrator().plan, allocator.Allocator().plan
         local.fill(self.state, *objects)
         self.settle()
 

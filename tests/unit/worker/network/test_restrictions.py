@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import FakeManagers, create_network, create_service, make_api
 from tests.unit.manager.network.test_stored_endpoints import enable
@@ -31,7 +32,6 @@ from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.attachments import Attachments
 from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.manager.orchestrator.allocator import Allocator
-from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 from swarmnet.manager.store import Store
 from swarmnet.worker.assignment import split_assignment, split_attachments
@@ -60,7 +60,7 @@ class Swarm:
         enable(self._state)
         local.set_version(self._state, CURRENT)
         self.api, self._attachments = make_api(store, FakeManagers()), Attachments(store, lambda *_: None)
-        self._plans = [each.plan for each in (Orchestrator(), Allocator(), Scheduler())]
+        self._plans = [each.plan for each in (trusting_orchestrator(), Allocator(), Scheduler())]
         self.ids: dict[str, str] = {}
         """The IDs of networks, of containers, and of each service's one task, by name."""
 

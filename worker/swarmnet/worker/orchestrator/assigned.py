@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.network.interface import Sandbox
+from swarmnet.worker.orchestrator.preparations import Request
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +35,8 @@ class TaskAssignment:
     """The ids of unassigned tasks that the managers still list. Their logs are kept."""
     holders: frozenset[str] = frozenset()
     """The ids of the tasks that only hold a namespace for a user's container."""
+    preparations: Mapping[str, Request] = field(default_factory=dict)
+    """The tasks to prepare, which are not assigned yet."""
     may_start: bool = True
     """False if the assignment may be outdated, so that only the tasks that have started may run."""
     may_restart: bool = True

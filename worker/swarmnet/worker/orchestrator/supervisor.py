@@ -34,8 +34,9 @@ from swarmnet.worker.orchestrator.lifecycle import (
     Work,
 )
 from swarmnet.worker.orchestrator.predecessors import Claim
+from swarmnet.worker.orchestrator.preparations import Explain, Preparations, Request, blame_host
 from swarmnet.worker.orchestrator.process import shutdown
-from swarmnet.worker.orchestrator.task_spec import TaskSpec
+from swarmnet.worker.orchestrator.task_spec import ImageUser, TaskSpec
 from swarmnet.worker.threads import Threads
 
 log = structlog.get_logger()
@@ -62,6 +63,9 @@ class Backend(Protocol):
 
     def may_have(self, task_id: str, /) -> bool:
         """Report whether `adopt` may yet find the task running."""
+
+    async def prepare(self, request: Request, explain: Explain) -> None:
+        """Check a task's options and get its image ready. Raise SwarmnetError if it could not start."""
 
     async def start(self, run: Run, spec: TaskSpec, enter: Enter) -> None:
         """Start the task, entering each phase up to LAUNCHING. Raise SwarmnetError if nothing started."""
@@ -155,14 +159,15 @@ class Supervisor:
         backends: Sequence[Backend],
         state_dir: Path,
         changed: Callable[[], None],
-        health: HostHealth | None = None,
+        health: HostHealth,
     ) -> None:
-        self._health = health or HostHealth()
+        self._health = health
         self._backends, self._state_dir, self._changed = backends, state_dir, changed
         self._runs: dict[str, Run] = {}
         self._logs_read: dict[str, asyncio.Event] = {}
         self._jobs = Jobs()
         self._threads = Threads()
+        self._preparations = Preparations(self._prepare, health, self._jobs, changed)
 
     def statuses(self) -> Mapping[str, TaskStatus]:
         """Return the status of every task that has not been forgotten, by task id."""
@@ -196,6 +201,16 @@ class Supervisor:
         await self._threads.run(shutdown.clear, self._state_dir)
         for backend in self._backends:
             await backend.adopt(partial(self._found, backend))
+
+    def prepare(self, requests: Mapping[str, Request]) -> None:
+        """Prepare exactly these tasks, by id. Repeated calls do nothing."""
+        self._preparations.follow(requests)
+
+    def preparation_statuses(self) -> Mapping[str, TaskStatus]:
+        return self._preparations.statuses()
+
+    async def _prepare(self, request: Request, explain: Explain) -> None:
+        await self._backend_for(request).prepare(request, explain)
 
     def start(self, spec: TaskSpec) -> None:
         """Start a task. One that has ended runs again under the same id, on the same back end."""
@@ -233,6 +248,7 @@ class Supervisor:
 
     async def forget_all(self) -> None:
         """Stop and remove all tasks, and wait until they are gone."""
+        self.prepare({})
         for read in self._logs_read.values():
             read.set()
         await asyncio.gather(*(each.clear(partial(self._forget_tasks, each)) for each in self._backends))
@@ -244,7 +260,7 @@ class Supervisor:
             await backend.close()
         await self._jobs.cancel()  # those of tasks that were adopted meanwhile
 
-    def _backend_for(self, _spec: TaskSpec, /) -> Backend:
+    def _backend_for(self, _spec: ImageUser, /) -> Backend:
         return self._backends[0]
 
     async def _missing_data(self, _spec: TaskSpec, /) -> str:
@@ -321,7 +337,7 @@ class Supervisor:
     async def _start(self, run: Run) -> Event:
         assert run.spec is not None, "an adopted task is not started"
         if self._health.fault and run.life.is_starting and not run.is_mesh:
-            return HostFault(_blame_host(self._health.fault))
+            return HostFault(blame_host(self._health.fault))
         async with run.writing:
             pass  # the previous run has now been cleaned up
         try:
@@ -339,7 +355,7 @@ class Supervisor:
             async with asyncio.timeout(_STUCK_START_S):
                 await run.backend.undo_start(run.task_id)
         if fault := await self._health.check():
-            result.message, result.host_fault = f"{result.message}; {_blame_host(fault)}", True
+            result.message, result.host_fault = f"{result.message}; {blame_host(fault)}", True
         return result
 
     async def _wait_for_stall(self, run: Run) -> str:
@@ -352,7 +368,7 @@ class Supervisor:
             fault = self._health.fault if self._health.is_stalled else ""
             stalled = stalled + 1 if fault and (step or run.life.phase < Phase.LAUNCHING) else 0
             if stalled >= _FAULT_TICKS:
-                return _blame_host(fault)
+                return blame_host(fault)
         return f"gave up after {_STEP_TICKS * _TICK_S:g} s of {step}; check its host for a dead mount"
 
     async def _enter(self, run: Run, phase: Phase) -> None:
@@ -381,10 +397,6 @@ class Supervisor:
             del self._runs[run.task_id]
         run.gone.set()
         self._changed()
-
-
-def _blame_host(fault: str) -> str:
-    return f"its host cannot run tasks: {fault}"
 
 
 async def _wait_until_unkillable(run: Run) -> None:

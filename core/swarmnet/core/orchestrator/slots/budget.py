@@ -30,6 +30,8 @@ class Budget:
     policy: types.UpdatePolicy
     room: Callable[[], Room]
     now: float
+    tolerated: int = 0
+    """The number of slots that are down, but do not count against the quorum."""
 
     @property
     def settling(self) -> list[float]:
@@ -58,11 +60,11 @@ class Budget:
         """Return how many serving slots may move. The last one moves only if no other task will serve."""
         if self.policy.order == types.UPDATE_ORDER_START_FIRST:
             return math.inf
-        serving = self.census.count(Mark.SERVING) - len(self.settling)
+        serving = self.census.count(Mark.SERVING) - self.census.count(Mark.PREPARING) - len(self.settling)
         return max(serving - 1, 0 if is_relief_coming else 1)
 
     def keeping_quorum(self) -> float:
-        return self.parallel(self.census.count(Mark.DOWN) + len(self.settling))
+        return self.parallel(self.census.count(Mark.DOWN) - self.tolerated + len(self.settling))
 
     def take(self, candidates: Iterable[SlotKey], most: float, most_serving: float) -> list[SlotKey]:
         """Return the first candidates within both limits. Those that are down must come first."""

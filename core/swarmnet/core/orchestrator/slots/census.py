@@ -21,10 +21,17 @@ class Mark(IntEnum):
     DOWN = auto()
 
     STARTING = auto()
-    """A new task has a node."""
+    """A new task has a node, or the promise of one."""
     PENDING = auto()
     STALLED = auto()
     """A new task lacks an address, or follows a failed one."""
+
+    PREPARING = auto()
+    """Its task serves only until its successor is ready."""
+    PREPARED = auto()
+    """That successor is ready, and the task is stateful, so it stops only if the quorum holds."""
+    BLOCKED = auto()
+    """That successor could not start anywhere."""
 
     OUTDATED = auto()
     """The value puts slots that are down first."""

@@ -7,10 +7,11 @@ from typing import TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.preparation import find_succession, is_blocked, promised_node
 from swarmnet.core.orchestrator.slots import jobs, updates
 from swarmnet.core.orchestrator.slots.census import Mark, Marks
 from swarmnet.core.orchestrator.slots.evictions import is_stalled
-from swarmnet.core.orchestrator.slots.machine import Context, Goal
+from swarmnet.core.orchestrator.slots.machine import Context, Goal, is_ready
 from swarmnet.core.orchestrator.slots.nodes import can_start, may_keep
 from swarmnet.core.orchestrator.slots.updates import Slot
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_running, is_wanted
@@ -33,6 +34,7 @@ def classify(slot: Slot, goal: Goal, context: Context) -> Marks:
     if goal is Goal.RUN:
         marks[Mark.ACTIVE] = 0
         marks.update(_of_version(slot, wanted, context))
+        marks.update(_of_succession(wanted, context))
         if len(wanted) == 1 and wanted[0].eviction and is_running(wanted[0]):
             marks[Mark.MOVABLE] = 0
     return marks
@@ -41,8 +43,8 @@ def classify(slot: Slot, goal: Goal, context: Context) -> Marks:
 def _of_task(task: types.Task, slot: Slot, context: Context) -> _Found:
     if is_ended(task) or task.unreachable:
         return
-    if not is_placed(task):
-        yield Mark.STALLED if is_stalled(task, slot.tasks) else Mark.PENDING, 0
+    if not (is_placed(task) or promised_node(task)):
+        yield Mark.STALLED if is_stalled(task, slot.tasks) or is_blocked(task) else Mark.PENDING, 0
     elif not is_running(task):
         yield Mark.STARTING, 0
     elif task.eviction == types.EVICTION_REQUIRED:
@@ -55,6 +57,17 @@ def _of_task(task: types.Task, slot: Slot, context: Context) -> _Found:
         yield Mark.SERVING, 0 if is_due else seconds(task.started_at)
         if task.node_id in context.fenced or not context.nodes.is_untroubled(task.node_id):
             yield Mark.SEEKS_ROOM, 0
+
+
+def _of_succession(wanted: Sequence[types.Task], context: Context) -> _Found:
+    succession = find_succession(wanted)
+    if succession is None or not is_running(succession.old) or is_ended(succession.new):
+        return
+    yield Mark.PREPARING, 0
+    if is_blocked(succession.new):
+        yield Mark.BLOCKED, 0
+    elif context.service.spec.stateful and is_ready(succession.new, context.nodes):
+        yield Mark.PREPARED, 0
 
 
 def _of_version(slot: Slot, wanted: Sequence[types.Task], context: Context) -> _Found:

@@ -17,6 +17,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import UPDATE_MONITOR_S, UPDATE_PACE_S
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots.nodes import is_drained
 from swarmnet.core.orchestrator.slots.updates import EXITED
 from swarmnet.core.orchestrator.task_reasons import reason_of
@@ -61,7 +62,7 @@ def is_stalled(task: types.Task, in_slot: Sequence[types.Task]) -> bool:
 
 def last_nodes(in_slot: Sequence[types.Task]) -> set[str]:
     """Return the ids of the nodes on which a slot last ran, and last tried to."""
-    placed = [task for task in in_slot if is_placed(task)]
+    placed = list(filter(was_assigned, in_slot))
     started = [task for task in placed if task.HasField("started_at")]
     return {task.node_id for task in (*started[-1:], *placed[-1:])}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -13,6 +13,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import UPDATE_PACE_S
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import SlotKey, slot_key
+from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots import evictions, updates
 from swarmnet.core.orchestrator.slots.budget import Budget
 from swarmnet.core.orchestrator.slots.census import Census, Mark
@@ -64,7 +65,7 @@ class _Pacer:
 
     def _explain_quorum(self, budget: Budget, option: str = "update") -> str:
         """Name the slots that use up the budget, or return "" if it frees by itself within a moment."""
-        if budget.parallel(count := self._census.count(Mark.DOWN)) > 0:
+        if budget.parallel((count := self._census.count(Mark.DOWN)) - budget.tolerated) > 0:
             return ""
         names = ", ".join(map(self._name, islice(self._census.slots(Mark.DOWN), _MAX_NAMED)))
         names += f" and {count - _MAX_NAMED} more" if count > _MAX_NAMED else ""
@@ -141,14 +142,32 @@ class UpdatePacer(_Pacer):
 
     def _replace(self, budget: Budget, failures: float) -> tuple[Step, str]:
         """Return the outdated slots to replace now, and why others are postponed."""
-        if not self._census.count(Mark.OUTDATED):
-            return Step(), ""
+        blocked, prepared = self._explain_blocked(), self._prepared_slots()
+        if not (self._census.count(Mark.OUTDATED) or prepared):
+            return Step(), blocked
         turn = self._next_in_turn(budget)
         chosen = _Choice(self._spare_last_task(budget, turn.slots))
-        if self._service.spec.stateful and not failures:  # tolerated failures would block it for good
-            chosen = self._keep_quorum(budget, chosen.slots)
-        settling = budget.settling if chosen.slots != turn.slots else []
-        return Step(chosen.slots, due=[*turn.due, *chosen.due, *settling]), turn.reason or chosen.reason
+        if self._service.spec.stateful and not failures:
+            chosen = self._keep_quorum(budget, prepared, chosen.slots)
+        elif prepared:  # tolerated failures would block the turns for good, so only these are held
+            stopping = self._keep_quorum(budget, prepared, turn=())
+            chosen = stopping._replace(slots=[*stopping.slots, *chosen.slots])
+        settling = budget.settling if prepared or chosen.slots != turn.slots else []
+        step = Step(chosen.slots, due=[*turn.due, *chosen.due, *settling])
+        return step, blocked or turn.reason or chosen.reason
+
+    def _explain_blocked(self) -> str:
+        """Say why the first successor that could start nowhere leaves its old task serving."""
+        if (key := next(self._census.slots(Mark.BLOCKED), None)) is None:
+            return ""
+        _, successor = filter(is_wanted, self._slot(key).tasks)
+        return f"the new task of {self._name(key)} cannot start: {successor.message}"
+
+    def _prepared_slots(self) -> list[SlotKey]:
+        """Return the stateful slots whose successor is ready, except those that an eviction paces."""
+        return [
+            key for key in self._census.slots(Mark.PREPARED) if not self._census.has(key, Mark.MUST_LEAVE)
+        ]
 
     def _next_in_turn(self, budget: Budget) -> _Choice:
         """Choose as many outdated slots as the parallelism and the delay allow, those that are down first."""
@@ -162,7 +181,8 @@ class UpdatePacer(_Pacer):
         delay_ends = [at + delay_s for at, _ in census.since(Mark.UPDATED, self._now, delay_s)]
         free_turns = budget.parallel(census.count(Mark.UPDATING) + len(delay_ends))
         candidates = (key for key in census.slots(Mark.OUTDATED) if key not in skipped)
-        turn = budget.take(candidates, free_turns, free_turns)
+        # A prepared slot may be waiting for one that is down, so it lends that one its turn.
+        turn = budget.take(candidates, free_turns + census.count(Mark.PREPARED), free_turns)
         return _Choice(turn, next(iter(obstacles.values()), ""), delay_ends)
 
     def _obstacle(self, key: SlotKey) -> str:
@@ -193,14 +213,24 @@ class UpdatePacer(_Pacer):
         old, new = self._running_task(key).spec, self._service.spec
         return updates.task_template(old) == updates.task_template(new)
 
-    def _keep_quorum(self, budget: Budget, turn: Sequence[SlotKey]) -> _Choice:
+    def _keep_quorum(self, budget: Budget, prepared: Sequence[SlotKey], turn: Sequence[SlotKey]) -> _Choice:
         """Keep those slots of a stateful service that may stop beside the ones that are down."""
-        confirmed = self._confirm_quorum(budget, budget.take(turn, math.inf, budget.keeping_quorum()))
+        if prepared:
+            budget = replace(
+                budget, tolerated=sum(map(self._has_failed_to_run, self._census.slots(Mark.DOWN)))
+            )
+        down_first = sorted([*prepared, *turn], key=lambda key: self._census.has(key, Mark.SERVING))
+        confirmed = self._confirm_quorum(budget, budget.take(down_first, math.inf, budget.keeping_quorum()))
         return confirmed._replace(reason=self._explain_absences(budget) or confirmed.reason)
+
+    def _has_failed_to_run(self, key: SlotKey) -> bool:
+        """Report whether a new task of the slot has failed on its node, which the update has tolerated."""
+        assigned = filter(was_assigned, self._slot(key).tasks)
+        return any(updates.early_failures(task, self._service) for task in assigned)
 
     def _explain_absences(self, budget: Budget) -> str:
         """Name the slots that hold up the update, unless they are down only for their own turn in it."""
-        has_serving_slot_left = self._census.highest(Mark.OUTDATED)
+        has_serving_slot_left = self._census.highest(Mark.OUTDATED) or self._census.count(Mark.PREPARED)
         if has_serving_slot_left and any(map(self._is_absent, self._census.slots(Mark.DOWN))):
             return self._explain_quorum(budget, updates.kind_of(self._service))
         return ""
@@ -232,7 +262,8 @@ class EvictionPacer(_Pacer):
     def _move_stateful(self, budget: Budget, required: Sequence[SlotKey]) -> Step:
         """Move the slots that wait neither for their quorum nor for their clients."""
         by_node = defaultdict[str, list[SlotKey]](list)
-        for key in required:
+        # A slot that has begun to move must get the quorum's next place, or no other could move either.
+        for key in sorted(required, key=lambda key: not self._census.has(key, Mark.PREPARING)):
             by_node[self._running_task(key).node_id].append(key)
         waits, unhindered = dict[SlotKey, Wait](), dict[str, list[SlotKey]]()
         for node_id, keys in by_node.items():
@@ -250,6 +281,8 @@ class EvictionPacer(_Pacer):
         # A changed wait is stored first, because that restarts the time limits.
         if (changed := self._changed_waits(waits)) or not free.slots:
             return Step(renew=changed, due=[*due, *free.due])
+        if prepared := [key for key in free.slots if self._census.has(key, Mark.PREPARED)]:
+            return Step(vacate=prepared)
         movable = [key for key in free.slots if self._census.has(key, Mark.MOVABLE)]
         return self._move(budget, Mark.MUST_LEAVE, free.slots, movable)
 
@@ -260,9 +293,9 @@ class EvictionPacer(_Pacer):
         return self._context.wait_for_clients(node)
 
     def _within_quorum(self, budget: Budget, by_node: Mapping[str, Sequence[SlotKey]]) -> Sequence[SlotKey]:
-        """Choose the slots that may stop. Those of one drained node count as one while all others serve."""
+        """Choose the slots that may stop. The first drained node's count as one while all others serve."""
         most_stopped = budget.keeping_quorum()
-        for node_id, keys in by_node.items():
+        for node_id, keys in islice(by_node.items(), 1):
             if len(keys) > most_stopped and not budget.settling and self._explains_all_absences(node_id):
                 return keys  # holding some of them back would make the drain wait for itself
         return budget.take((key for keys in by_node.values() for key in keys), math.inf, most_stopped)

@@ -14,6 +14,7 @@ from swarmnet.worker.orchestrator.docker import containers, exits, holder
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
 from swarmnet.worker.orchestrator.executors import Executors
+from swarmnet.worker.orchestrator.host_health import HostHealth
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.process.executor import Executor
@@ -40,10 +41,17 @@ class Host:
     @asynccontextmanager
     async def worker(self):
         files = SecretFiles(self.folder / "files")
-        backend = containers.EngineContainers(Engine(self.engine.url), self.folder, files, lambda: None)
+        backend = containers.EngineContainers(
+            Engine(self.engine.url), self.folder, files, lambda: None, self.folder
+        )
         store = ImageStore(self.folder / "store", self.folder / "images")
         worker = Executors(
-            create_autospec(Executor, instance=True), store, self.folder, lambda: None, backend
+            create_autospec(Executor, instance=True),
+            store,
+            self.folder,
+            lambda: None,
+            backend,
+            health=HostHealth(),
         )
         try:
             await worker.adopt()

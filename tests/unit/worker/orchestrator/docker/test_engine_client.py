@@ -20,6 +20,7 @@ from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.containers import TASK_LABEL, EngineContainers
 from swarmnet.worker.orchestrator.docker.creation import ContainerFactory
 from swarmnet.worker.orchestrator.docker.files import SecretFiles
+from swarmnet.worker.orchestrator.host_health import HostHealth
 from swarmnet.worker.orchestrator.supervisor import Supervisor
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
@@ -45,8 +46,10 @@ async def test_api_version_is_renegotiated_after_engine_upgrade(
 async def test_container_exit_during_engine_upgrade_is_detected(engine: FakeEngine, tmp_path: Path) -> None:
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     changed = asyncio.Event()
-    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
-    client = Supervisor([backend], tmp_path, changed.set)
+    backend = EngineContainers(
+        Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set, tmp_path
+    )
+    client = Supervisor([backend], tmp_path, changed.set, HostHealth())
 
     async def until(state: types.TaskState.ValueType) -> None:
         await until_notified(changed, lambda: client.statuses()["t"].state == state)
@@ -75,8 +78,10 @@ async def test_adopted_container_keeps_serving_before_its_state_is_read(
 ) -> None:
     labels = {TASK_LABEL: "t"}
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": labels, "State": "running", "Status": listed}]
-    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
-    client = Supervisor([backend], tmp_path, lambda: None)
+    backend = EngineContainers(
+        Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None, tmp_path
+    )
+    client = Supervisor([backend], tmp_path, lambda: None, HostHealth())
     async with engine.serving():
         engine.unreadable = True
         await client.adopt()
@@ -91,8 +96,10 @@ async def test_task_fails_if_engine_cannot_read_its_state(
     monkeypatch.setattr(containers, "_ENGINE_POLL_S", 0.001)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     changed = asyncio.Event()
-    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
-    client = Supervisor([backend], tmp_path, changed.set)
+    backend = EngineContainers(
+        Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set, tmp_path
+    )
+    client = Supervisor([backend], tmp_path, changed.set, HostHealth())
     async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         engine.unreadable = True
         await client.adopt()
@@ -108,8 +115,10 @@ async def test_task_fails_if_engine_cannot_read_its_state(
 @pytest.mark.slow
 async def test_task_started_during_engine_downtime_waits(engine: FakeEngine, tmp_path: Path) -> None:
     changed = asyncio.Event()
-    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
-    client = Supervisor([backend], tmp_path, changed.set)
+    backend = EngineContainers(
+        Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set, tmp_path
+    )
+    client = Supervisor([backend], tmp_path, changed.set, HostHealth())
 
     async def until(state: types.TaskState.ValueType, message: str) -> None:
         while (client.statuses()["t"].state, client.statuses()["t"].message) != (state, message):
@@ -133,8 +142,10 @@ async def test_task_status_reports_waiting_for_engine(
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     health = engine.container["State"]["Health"] = {"Status": "starting"}
     changed = asyncio.Event()
-    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
-    client = Supervisor([backend], tmp_path, changed.set)
+    backend = EngineContainers(
+        Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set, tmp_path
+    )
+    client = Supervisor([backend], tmp_path, changed.set, HostHealth())
 
     async def until(task_id: str, message: str) -> None:
         await until_notified(changed, lambda: client.statuses()[task_id].message == message)
@@ -160,8 +171,10 @@ async def test_exec_times_out_if_engine_hangs(
 ) -> None:
     monkeypatch.setattr(containers, "EXECUTION_TIMEOUT_S", 0.1)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
-    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
-    client = Supervisor([backend], tmp_path, lambda: None)
+    backend = EngineContainers(
+        Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None, tmp_path
+    )
+    client = Supervisor([backend], tmp_path, lambda: None, HostHealth())
     async with engine.serving():
         await client.adopt()
         async with asyncio.timeout(TIMEOUT_S):
@@ -175,8 +188,10 @@ async def test_hanging_engine_does_not_block_usage_and_volume_queries(
     engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
-    backend = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
-    client = Supervisor([backend], tmp_path, lambda: None)
+    backend = EngineContainers(
+        Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None, tmp_path
+    )
+    client = Supervisor([backend], tmp_path, lambda: None, HostHealth())
     async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         await client.adopt()
         monkeypatch.setattr(containers, "_TIMEOUT_S", 0.1)

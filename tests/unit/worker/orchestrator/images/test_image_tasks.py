@@ -15,6 +15,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.worker.orchestrator import executors
 from swarmnet.worker.orchestrator.executors import Executors
+from swarmnet.worker.orchestrator.host_health import HostHealth
 from swarmnet.worker.orchestrator.images.images import HOST_IMAGE, ImageStore
 from swarmnet.worker.orchestrator.process.launch_fields import Volumes, spec_fields
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
@@ -98,7 +99,14 @@ async def test_store_changes_are_noticed_while_running(bench: Bench, monkeypatch
     monkeypatch.setattr(executors, "_SCAN_S", 0.01)
     monkeypatch.setattr(executors, "_SWEEP_S", 0.01)
     store, unpacked = bench.state_dir / "store", bench.state_dir / "images"
-    both = Executors(bench.backend, ImageStore(store, unpacked), bench.state_dir, bench.changes.set)
+    both = Executors(
+        bench.backend,
+        ImageStore(store, unpacked),
+        bench.state_dir,
+        bench.changes.set,
+        None,
+        health=HostHealth(),
+    )
     await both.adopt()
     assert both.images == (HOST,)
     layout = Layout(store / ".web")
@@ -116,7 +124,7 @@ async def test_restarted_worker_lists_its_images_before_the_store_answers(bench,
     store = ImageStore(bench.state_dir / "store", bench.state_dir / "images")
     for scan in (Mock(return_value=(HOST, "web")), Mock(side_effect=OSError("not mounted yet"))):
         monkeypatch.setattr(store, "names", scan)
-        both = Executors(bench.backend, store, bench.state_dir, bench.changes.set)
+        both = Executors(bench.backend, store, bench.state_dir, bench.changes.set, None, health=HostHealth())
         await both.adopt()
         await both.close()
         assert both.images == (HOST, "web")

@@ -21,6 +21,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, InUse
 from swarmnet.core.text.timestamps import duration
+from swarmnet.worker.config import RESOLV_CONF
+from swarmnet.worker.orchestrator.host_health import HostHealth
 from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore
 from swarmnet.worker.orchestrator.process import exec_process, taskdir
 from swarmnet.worker.orchestrator.process.executor import Executor
@@ -59,7 +61,7 @@ class Bench:
     """A process executor with helpers to start one task and wait for its status."""
 
     def __init__(self, state_dir: Path, namespace: Path, health=None) -> None:
-        self.health = health
+        self.health = health or HostHealth()
         self.state_dir = state_dir
         self.namespace = namespace
         self.changes = asyncio.Event()
@@ -67,7 +69,7 @@ class Bench:
 
     def make(self) -> Supervisor:
         images = ImageStore(self.state_dir / "store", self.state_dir / "images")
-        self.backend = Executor(self.state_dir, images, (self.state_dir,))
+        self.backend = Executor(self.state_dir, images, (self.state_dir,), RESOLV_CONF)
         return Supervisor([self.backend], self.state_dir, self.changes.set, self.health)
 
     def start(

@@ -19,13 +19,13 @@ from swarmnet.core.orchestrator.privileges import DEFAULT_SYSCTLS, MAY_GAIN
 from swarmnet.core.orchestrator.registries import full_name
 from swarmnet.worker.orchestrator.docker import holder
 from swarmnet.worker.orchestrator.process import private
-from swarmnet.worker.orchestrator.task_spec import TaskSpec
+from swarmnet.worker.orchestrator.task_spec import ImageUser, TaskSpec
 
 _NO_RESTART: Final = {"Name": "no"}
 """The restart policy of all containers. The managers or the worker restart a task, in new containers."""
 
 
-def for_pull(spec: TaskSpec) -> dict[str, Any]:
+def for_pull(spec: ImageUser) -> dict[str, Any]:
     """Return the arguments for aiodocker's `pull`, including the service's registry credentials."""
     if (credentials := spec.blobs.get(spec.service_spec.registry_auth)) is None:
         return {"from_image": spec.image}
