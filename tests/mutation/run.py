@@ -1,4 +1,6 @@
-"""Mutation testing of the code behind docs/security.md. Fails on a survivor that survivors.toml lacks.
+"""Mutation testing of the code behind docs/security.md, and of the code that decides where tasks run.
+
+It fails on a survivor that survivors.toml lacks.
 
 mutmut supplies the operators. Its runner does not fit: it derives module names from paths, which is wrong
 for our seven roots, and it skips properties and constants, such as the firewall guard. Here pytest collects
@@ -6,7 +8,7 @@ once, and each mutant runs in a fork, against the tests that reach its statement
 """
 
 import argparse
-import importlib
+import importlib.util
 import json
 import os
 import resource
@@ -170,6 +172,14 @@ def find_killers(module, mutants, items, killers):
             pytest.exit(f"cannot test {mutant.name}: its process ended with {code}", _BROKEN)
 
 
+def modules_in(name):
+    """Return the name of a module, or those of all modules in a package."""
+    if (folders := importlib.util.find_spec(f"swarmnet.{name}").submodule_search_locations) is None:
+        return [name]
+    files = (file.relative_to(folder) for folder in folders for file in Path(folder).rglob("[!_]*.py"))
+    return sorted(".".join((name, *file.with_suffix("").parts)) for file in files)
+
+
 def summary(counts):
     return ", ".join(f"{counts[each]} {each}" for each in ("mutants", "survivors", "unexplained", "stale"))
 
@@ -181,7 +191,8 @@ def main():
     arguments = parser.parse_args()
     scope = {
         name: [f"tests/{each}" for each in paths]
-        for name, paths in SCOPE["tests"].items()
+        for listed, paths in SCOPE["tests"].items()
+        for name in modules_in(listed)
         if any(each in name for each in arguments.modules)
     }
     if not scope:

@@ -2,7 +2,9 @@
 
 import asyncio
 import shutil
+import time
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from tests.unit.worker.test_worker_agent import ENDPOINT, NET, TASK, Bench, assigned, task
@@ -16,6 +18,8 @@ from swarmnet.api.v1.types_pb2 import TASK_STATE_RUNNING as RUNNING
 from swarmnet.core.orchestrator.leader_contact import Alone, Connected, Refused, Unconfirmed
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.assignment import needed_images
+from swarmnet.worker.orchestrator.assigned import TaskAssignment
+from swarmnet.worker.orchestrator.local_restarts import history_files
 from swarmnet.worker.orchestrator.local_restarts.history import History
 from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
 from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
@@ -23,12 +27,17 @@ from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 
 RUN_ONCE = [{"stateful": True}, {"addresses": [{"network": NET}]}]
 
+MOUNT = {"source": "/srv", "target": "/data"}
+BECAUSE = "not restarted, because"
+BY_CONDITION = f"{BECAUSE} its --restart-condition does not allow it"
+WITHOUT_FILES = f"{BECAUSE} this worker no longer has its secrets or configs"
+
 
 class Worker:
     """An agent whose passes the test runs, on the test's clock."""
 
     def __init__(self, folder, ping=lambda: asyncio.sleep(0)):
-        self.ping, self.lag_s = ping, 0
+        self.ping, self.lag_s, self.examinations = ping, 0, 0
         self.bench, self.folder, self.now = Bench(folder / "endpoints.json"), folder / "histories", 1e9
         self.tasks, self.woken = self.bench.tasks, asyncio.Event()
         self.tasks.has_exited = lambda _: False
@@ -48,6 +57,7 @@ class Worker:
         self.agent = Agent(self.bench.network, tasks, lambda all_, _: setattr(self, "reported", all_[TASK]))
 
     async def _find_shared(self, _):
+        self.examinations += 1
         return await self.storage
 
     async def run_alone(self, earlier=0, service_id="s", **spec):
@@ -69,6 +79,18 @@ class Worker:
         self.agent.resume(self.assignment)
         await self.wait(0)
 
+    async def is_woken(self):
+        """Report whether the restarter asks for a pass, once its inquiries have had their turns."""
+        for _ in range(5):
+            await asyncio.sleep(0)
+        was_set = self.woken.is_set()
+        self.woken.clear()
+        return was_set
+
+    @property
+    def outlook(self):
+        return self.agent.own_tasks()[0].task.message.partition("; ")[2]
+
     async def wait(self, seconds):
         """Let time pass, and report whether the task then runs."""
         self.now += seconds
@@ -77,8 +99,8 @@ class Worker:
             await asyncio.sleep(0)
         return self.tasks.is_alive(TASK)
 
-    async def end(self, state=FAILED, **fields):
-        self.tasks.known[TASK] = dispatcher.TaskStatus(task_id=TASK, state=state, message="boom", **fields)
+    async def end(self, state=FAILED, message="boom", **fields):
+        self.tasks.known[TASK] = dispatcher.TaskStatus(task_id=TASK, state=state, message=message, **fields)
         await self.wait(0)
 
     async def survives_crash(self):
@@ -99,7 +121,10 @@ async def test_task_restarts_after_its_delay_and_only_the_count_is_reported(work
     assert worker.restarter.next_deadline(worker.now) == worker.now + wait_s
     assert not await worker.wait(wait_s - 0.5)
     assert (worker.reported.state, worker.agent.own_tasks()[0].task.state) == (PREPARING, FAILED)
+    assert (worker.reported.task_id, worker.reported.HasField("local_restarts")) == (TASK, False)
+    assert worker.restarter.next_deadline(worker.now + 0.5) is None
     assert await worker.wait(0.5)
+    assert worker.examinations == 0
     counted = worker.reported.local_restarts
     assert worker.reported.state == RUNNING
     assert (counted.count, counted.cause, counted.shortest_runs_s) == (1, "boom", [7])
@@ -114,26 +139,34 @@ async def test_end_is_reported_if_a_leader_returns_during_the_delay(worker):
 
 
 @pytest.mark.parametrize(
-    ("options", "end"),
+    ("options", "end", "outlook"),
     [
-        ({"mode": types.SERVICE_MODE_REPLICATED_JOB}, {}),
-        ({"service_id": ""}, {}),
-        ({"restart": {"condition": types.RESTART_CONDITION_NONE}}, {}),
+        ({"mode": types.SERVICE_MODE_REPLICATED_JOB}, {}, "only a leader continues a job"),
+        ({"service_id": ""}, {}, ""),
+        ({"restart": {"condition": types.RESTART_CONDITION_NONE}}, {}, BY_CONDITION),
         (
             {"restart": {"condition": types.RESTART_CONDITION_ON_FAILURE}},
             {"state": types.TASK_STATE_COMPLETE},
+            BY_CONDITION,
         ),
-        ({"restart": {"max_attempts": 2}, "earlier": 2}, {}),
-        ({"secrets": [{"id": "lost"}]}, {}),
-        ({}, {"state": types.TASK_STATE_SHUTDOWN}),
-        ({}, {"host_restarted": True}),
+        (
+            {"restart": {"max_attempts": 2}, "earlier": 2},
+            {},
+            f"{BECAUSE} it has used up --restart-max-attempts 2",
+        ),
+        ({"secrets": [{"id": "lost"}]}, {}, WITHOUT_FILES),
+        ({"configs": [{"id": "lost"}]}, {}, WITHOUT_FILES),
+        ({}, {"state": types.TASK_STATE_SHUTDOWN}, f"{BECAUSE} it was stopped"),
+        ({}, {"host_restarted": True}, f"{BECAUSE} it was stopped"),
     ],
 )
-async def test_end_that_may_not_be_repaired_is_reported(worker, options, end):
+async def test_end_that_may_not_be_repaired_is_reported(worker, options, end, outlook):
     await worker.run_alone(**options)
     await worker.end(**end)
     assert not await worker.wait(60)
-    assert worker.reported.state == end.get("state", FAILED)
+    assert (worker.reported.state, worker.outlook) == (end.get("state", FAILED), outlook)
+    await worker.connect()
+    assert worker.outlook == ""
 
 
 @pytest.mark.parametrize(("age", "restarts"), [(-1, False), (1, True)])
@@ -217,7 +250,58 @@ async def test_task_that_must_run_once_restarts_only_if_no_leader_can_know_of_it
     elif past == "unknown":
         shutil.rmtree(worker.folder)
     await worker.restart()
-    assert await worker.wait(60) == (not spec or past == "withheld")
+    assert await worker.wait(60) == (restarts := not spec or past == "withheld")
+    reason = f"{BECAUSE} a manager may know that it ended, and it must never run twice"
+    assert worker.outlook == ("" if restarts else reason)
+
+
+async def test_task_that_became_stateful_stays_down_if_an_earlier_end_was_reported(worker):
+    await worker.run_alone()
+    await worker.end()
+    await worker.connect()
+    await worker.restart()
+    assert await worker.wait(60)
+    worker.assignment.tasks[0].task.spec.stateful = True
+    await worker.restart()
+    assert not await worker.survives_crash()
+
+
+async def test_stateful_task_stays_down_if_the_report_of_its_end_could_not_be_saved(worker, monkeypatch):
+    await worker.run_alone(stateful=True)
+    await worker.end()
+    with monkeypatch.context() as patch:
+        patch.setattr(history_files, "replace_file", Mock(side_effect=OSError("the disk is full")))
+        await worker.connect()
+    await worker.restart()
+    assert not await worker.wait(60)
+
+
+async def test_history_is_private_and_ends_with_the_assignment(worker):
+    await worker.run_alone()
+    assert await worker.survives_crash()
+    assert (worker.folder.stat().st_mode & 0o777, len(list(worker.folder.iterdir()))) == (0o700, 1)
+    await worker.end()
+    worker.restarter.review(TaskAssignment(), {}, worker.now)
+    assert (worker.restarter.restarts_of(TASK), list(worker.folder.iterdir())) == (None, [])
+    assert worker.restarter.next_deadline(worker.now) is None
+
+
+@pytest.mark.parametrize(("has_run", "ran_s"), [(True, 9), (False, 0)])
+async def test_run_is_timed_from_its_first_sign_of_running_to_its_end(worker, has_run, ran_s):
+    await worker.run_alone()
+    await worker.end()
+    await worker.wait(4.5)
+    await worker.agent.reconcile(worker.now + 0.5)
+    for state in (PREPARING, *[RUNNING] * has_run):
+        worker.now += 100
+        await worker.end(state)
+    worker.now += 4
+    await worker.restart()
+    worker.now += 5
+    await worker.end(message="")
+    assert await worker.wait(10)
+    counted = worker.agent.own_tasks()[0].task.local_restarts
+    assert (counted.cause, counted.shortest_runs_s) == ("the command ended", [0, ran_s])
 
 
 @pytest.mark.parametrize("spec", [{}, *RUN_ONCE])
@@ -227,7 +311,8 @@ async def test_after_a_restore_a_task_restarts_unless_it_may_run_twice(worker, s
     worker.restarter.set_contact(Unconfirmed(frozenset([expected])))
     restarts = await worker.survives_crash()
     assert restarts == (not spec or expected == TASK)
-    assert ("the restored swarm does not expect it" in worker.agent.own_tasks()[0].task.message) != restarts
+    reason = f"{BECAUSE} the restored swarm does not expect it on this node, and it must never run twice"
+    assert worker.outlook == ("" if restarts else reason)
 
 
 async def test_refused_worker_gives_up_a_restart(worker):
@@ -249,7 +334,7 @@ async def test_end_is_sent_only_on_a_session_that_answers(tmp_path, is_alive):
     if is_alive:
         worker.woken.clear()
         answer.set()
-        await worker.woken.wait()
+        assert await worker.is_woken()
     await worker.wait(5)
     assert worker.reported.state == (FAILED if is_alive else RUNNING)
 
@@ -272,14 +357,145 @@ async def test_task_that_cannot_start_backs_off(worker):
     assert waits == [5, 6, 12, 24, 48, 60, 60]
 
 
+async def test_stateful_task_restarts_if_its_first_start_fails(worker):
+    worker.assignment = dispatcher.Assignment(
+        node_id="n", tasks=[task(service_id="s", spec={"stateful": True})]
+    )
+    worker.agent.assign(worker.assignment)
+    await worker.agent.reconcile(worker.now)
+    worker.restarter.set_contact(Alone())
+    await worker.end(types.TASK_STATE_REJECTED)
+    assert await worker.wait(10)
+
+
+async def test_every_ended_task_restarts_among_running_ones(worker):
+    await worker.run_alone()
+    for number in range(40):
+        worker.assignment.tasks.append(task(service_id="s", meta={"id": f"{number:025}"}))
+    await worker.connect()
+    worker.restarter.set_contact(Alone())
+    for task_id in (ended := [f"{number:025}" for number in range(0, 40, 2)]):
+        worker.tasks.known[task_id] = TaskStatus(task_id=task_id, state=FAILED)
+    await worker.wait(0)
+    await worker.wait(10)
+    assert all(map(worker.tasks.is_alive, ended))
+
+
+async def test_ends_are_dated_in_unix_time_for_the_managers(worker):
+    worker.now, before = asyncio.get_running_loop().time(), time.time()
+    await worker.run_alone(restart={"max_attempts": 3, "window": {"seconds": 60}})
+    assert await worker.survives_crash()
+    (ended_at,) = worker.reported.local_restarts.attempts.ended_at
+    assert before - 1 < ended_at < time.time() + 1
+
+
+async def test_crashes_do_not_back_off(worker):
+    await worker.run_alone()
+    assert await worker.survives_crash()
+    await worker.end()
+    assert worker.restarter.next_deadline(worker.now) == worker.now + 5
+
+
 @pytest.mark.parametrize("shared", ["", "/data is shared"])
 async def test_task_restarts_only_once_its_storage_is_known_to_be_local(worker, shared):
-    await worker.run_alone(mounts=[{"source": "/srv", "target": "/data"}])
+    await worker.run_alone(mounts=[MOUNT])
     assert not await worker.survives_crash()
+    assert (worker.reported.state, worker.outlook) == (PREPARING, "waiting for its mounts to be examined")
     worker.woken.clear()
     worker.storage.set_result(shared)
-    await worker.woken.wait()
+    assert await worker.is_woken()
     assert await worker.wait(0) == (not shared)
+    assert (worker.outlook, worker.examinations) == (shared and f"{BECAUSE} {shared}", 1)
+
+
+async def test_task_stays_down_if_its_mounts_cannot_be_examined(worker):
+    await worker.run_alone(mounts=[MOUNT])
+    worker.storage.set_exception(OSError("no engine"))
+    assert not await worker.survives_crash()
+    assert worker.outlook == f"{BECAUSE} its mounts cannot be examined: no engine"
+
+
+async def test_examination_that_a_leader_made_needless_is_repeated_without_it(worker):
+    await worker.run_alone(mounts=[MOUNT])
+    await worker.end()
+    await worker.connect()
+    worker.storage = asyncio.get_running_loop().create_future()
+    worker.storage.set_result("")
+    worker.restarter.set_contact(Alone())
+    await worker.wait(0)
+    assert await worker.wait(10)
+
+
+async def test_mounts_are_examined_again_after_each_end(worker):
+    await worker.run_alone(mounts=[MOUNT])
+    worker.storage.set_result("")
+    await worker.end()
+    await worker.agent.reconcile(worker.now + 10)  # no pass sees the new run before it ends
+    assert worker.tasks.is_alive(TASK)
+    worker.storage = asyncio.get_running_loop().create_future()
+    worker.storage.set_result("/d is shared")
+    assert not await worker.survives_crash()
+
+
+@pytest.mark.parametrize("ending", ["answer", "shared", "unassigned", "closed"])
+async def test_inquiries_are_cancelled_once_nothing_waits_for_them(tmp_path, ending):
+    answer = asyncio.get_running_loop().create_future()
+
+    async def ping():
+        await answer
+
+    worker = Worker(tmp_path, ping)
+    await worker.run_alone(mounts=[MOUNT])
+    await worker.connect()
+    await worker.end()
+    if ending == "answer":
+        answer.set_result(None)
+        await worker.wait(0)
+    elif ending == "shared":
+        worker.storage.set_result("/data is shared")
+        await worker.wait(0)
+    elif ending == "unassigned":
+        worker.restarter.review(TaskAssignment(), {}, worker.now)
+    else:
+        worker.restarter.close()
+    await worker.is_woken()
+    assert (worker.storage.done(), answer.done()) == (True, True)
+
+
+async def test_answer_on_an_earlier_session_proves_nothing_about_the_next(tmp_path):
+    answer = asyncio.Event()
+    worker = Worker(tmp_path, answer.wait)
+    await worker.run_alone(stateful=True)
+    await worker.connect()
+    await worker.end()
+    answer.set()
+    await worker.is_woken()
+    answer.clear()
+    worker.restarter.set_contact(Alone())
+    await worker.connect()
+    assert worker.reported.state == PREPARING
+
+
+async def test_overdue_restart_waits_briefly_for_the_next_session(worker):
+    await worker.run_alone()
+    await worker.connect()
+    await worker.is_woken()
+    worker.restarter.set_contact(Alone())
+    assert await worker.is_woken()
+    worker.lag_s = 60
+    await worker.end()
+    worker.restarter.set_contact(Alone())  # each failed attempt repeats it
+    assert not await worker.is_woken()
+    assert [await worker.wait(0.25), worker.outlook] == [False, "it restarts after its delay"]
+    assert await worker.wait(0.25)
+
+
+async def test_managers_are_told_while_a_restarted_task_gets_no_requests(worker):
+    await worker.run_alone()
+    assert await worker.survives_crash()
+    assert worker.reported.hint == ""
+    await worker.end(PREPARING)
+    assert worker.reported.hint == "it is starting again, and gets no requests until it is healthy"
 
 
 def test_image_of_an_outdated_task_is_kept_for_its_restart():
