@@ -11,8 +11,11 @@ from tests.explore.model.state import JOBS, SERVICES, Model
 
 
 def fail_without_managers(dice: Dice, model: Model) -> Iterator[str]:
-    """Fail tasks while the only manager is down or locked, or while two of three are down."""
+    """Fail tasks while the only manager is down, locked or just restored, or while two of three are down."""
     host, managers = dice.pick(set(model.setup.workers) - set(model.drained)), model.setup.manager_hosts
+    if len(managers) == 1 and dice.chance(0.25, "restores"):
+        yield from _fail_after_restore(dice, model, host)
+        return
     if len(managers) == 1 and dice.chance(0.5):
         yield from _fail(dice, model, host, ["swarm lock"], ["swarm unlock"])
         return
@@ -53,6 +56,16 @@ def _fail(dice: Dice, model: Model, host: str, outage: Sequence[str], ending: Se
     yield from ending
     yield from [f"service rm {name}"] * (limit in ("condition=none", "max-attempts=1"))
     yield from [f"job finish {job}"] * bool(job)
+
+
+def _fail_after_restore(dice: Dice, model: Model, host: str) -> Iterator[str]:
+    """Fail a new service, and some of the others, on a worker that waits to be accepted."""
+    name = dice.pick(set(SERVICES) - set(model.services) or SERVICES)
+    yield from _create(dice, model, name, host, "")
+    others = [e for e, service in model.services.items() if e != name and service.restart_limit is None]
+    yield from ("check", "swarm backup", "managers away")
+    yield " ".join(["swarm restore-late m1", host, name, *(e for e in others if dice.chance(0.7))])
+    yield "settle"
 
 
 def _create(dice: Dice, model: Model, name: str, host: str, policy: str) -> Iterator[str]:

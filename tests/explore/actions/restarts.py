@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action
+from tests.explore.actions.cluster import Restore
 from tests.explore.model.restarts import is_alone, may_lose_address, must_restart
 from tests.explore.model.state import Kind, Model, require
 
@@ -50,3 +51,24 @@ class FailTasks(Action):
         from tests.explore.driver import restarts
 
         return restarts.fail(swarm, host, names, sicken=how == "sicken")
+
+
+class RestoreLate(Restore):
+    """`swarm restore-late HOST WORKER NAME...` is `swarm restore` of a sole manager, by a slow operator.
+
+    While the workers wait to be accepted, a task of each service crashes on one, as in `task fail`.
+    """
+
+    verb, weight = "swarm restore-late", 0  # `restart_drills.py` draws it
+
+    def expect(self, model: Model, host: str, worker: str, *names: str) -> None:
+        # The backup has every task, so that stateful ones and those with a fixed address restart too.
+        require(model.setup.managers == 1 and model.backup and not model.backup.stale)
+        require(all(name in model.services and model.services[name].restart_limit is None for name in names))
+        FailTasks().expect(model, worker, "crash", *names)
+        super().expect(model, host)
+
+    def perform(self, swarm: Swarm, host: str, worker: str, *names: str) -> dict[str, int]:
+        from tests.explore.driver import restarts
+
+        return restarts.fail_before_acceptance(swarm, host, worker, names)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Final
 
-from tests.explore.driver import waits
+from tests.explore.driver import backups, waits
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.prober import Probe, Prober
 from tests.explore.driver.swarm import Swarm
@@ -22,12 +22,13 @@ from tests.explore.model.routes import Flow, Route, all_routes
 from tests.explore.model.slots import Run
 from tests.explore.model.state import Endpoint
 
-from swarmnet.api.v1.local_pb2 import GetInfoRequest
+from swarmnet.api.v1.local_pb2 import GetInfoRequest, LocalInfo
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
 from swarmnet.client.managers import blocking_channel
 
 Target = Route | Lookup
 _INVARIANT: Final = "failed_tasks_restart_in_place"
+_BACK: Final = "{} tasks back without a leader"
 _NOTICED_S: Final = 20.0
 _SAMPLE: Final = 3
 """The number of direct routes, of virtual IPs, of published ports and of names that are tried for a task."""
@@ -58,18 +59,45 @@ def fail(swarm: Swarm, host: str, names: Sequence[str], *, sicken: bool) -> dict
     with ThreadPoolExecutor(len(runs) + 1) as pool:
         list(pool.map(follow, runs))
     return {
-        f"{'unhealthy' if sicken else 'crashed'} tasks back without a leader": len(targets),
+        _BACK.format("unhealthy" if sicken else "crashed"): len(targets),
         "routes and names back without a leader": sum(map(len, targets.values())),
         "tasks left down without a leader": len(lost),
     }
+
+
+def fail_before_acceptance(swarm: Swarm, manager: str, worker: str, names: Sequence[str]) -> dict[str, int]:
+    """Restore the sole manager, `fail` tasks on a worker that it refuses, and then accept all workers."""
+
+    def run(*words: str) -> None:  # the model has no serving manager yet
+        result = swarm.attempt(*words, on=manager)
+        require_none(
+            "commands_succeed", [f"swarmnet {words[0]} {words[1]}: {result.err}"] * bool(result.status)
+        )
+
+    def not_refused() -> list[str]:
+        error = _info(swarm, worker).error
+        return [f"{worker} reports `{error}`"] * ("restored from a backup" not in error)
+
+    swarm.erase_state(manager, "manager")
+    swarm.lab.start(manager, daemon="manager")
+    run("swarm", "restore", *backups._files(swarm))
+    waits.until_none(swarm, _INVARIANT, not_refused, _NOTICED_S)
+    counts = fail(swarm, worker, names, sicken=False)
+    for each in swarm.model.setup.workers:
+        run("node", "update", "--availability=active", each)
+    return {"restores": 1, "tasks back before their worker's acceptance": counts[_BACK.format("crashed")]}
+
+
+def _info(swarm: Swarm, host: str) -> LocalInfo:
+    with blocking_channel(f"unix:{swarm.lab.socket(host, 'worker')}", None) as channel:
+        return LocalStub(channel).GetInfo(GetInfoRequest(), timeout=waits.LIMIT_S)
 
 
 def _await_no_session(swarm: Swarm, host: str) -> None:
     """Wait until the worker has noticed the outage. Before, a leader might hear of a task's end."""
 
     def sessions() -> list[str]:
-        with blocking_channel(f"unix:{swarm.lab.socket(host, 'worker')}", None) as channel:
-            manager = LocalStub(channel).GetInfo(GetInfoRequest(), timeout=waits.LIMIT_S).manager_id
+        manager = _info(swarm, host).manager_id
         return [f"{host} still has a session with {manager}"] * bool(manager)
 
     waits.until_none(swarm, _INVARIANT, sessions, _NOTICED_S)
