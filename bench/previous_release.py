@@ -13,7 +13,7 @@ ROOT: Final = Path(__file__).parents[1]
 BASELINE: Final = "0.3.0"
 """The release that benchmarks compare with."""
 MAX_SLOWDOWN: Final = 1.15
-_SYNC: Final = "sync --frozen --quiet --compile-bytecode --python /usr/bin/python3"
+_SYNC: Final = "sync --frozen --quiet --compile-bytecode --all-extras --python /usr/bin/python3"
 
 
 def commit_of(release: str) -> str:

@@ -111,6 +111,7 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_short_lived_certificates.py",  # test_expired_certificates.py
         "tools/test_stack_differential.py",  # test_stacks.py
         "engine/test_cluster_store.py",  # e2e/test_cluster_store.py and engine/test_networks.py
+        "engine/test_storage_upgrades.py",  # unit/cli/commands/test_storage_kinds.py, and explore
         "engine/test_host_restarts.py",  # test_engine_boots.py and test_shutdown.py in unit/worker
         # The demo in a fresh root
         "e2e/test_lab.py::test_lab_in_a_container_boots_user_mode_linux_and_names_the_missing_capability",

@@ -92,6 +92,14 @@ def test_removed_node_leaves_no_shared_data_behind(shared):
     assert "behind" not in shared.run("service ps db")
 
 
+def test_new_database_needs_no_choice_between_records_of_one_shared_volume(shared):
+    shared.give("w2", "db", bound=True)  # as release 0.7.0 left it
+    shared.give("w3", "db", storage=types.STORAGE_SHARED)
+    shared.mark_down("w2")
+    create(shared, "db", BOUND, "--stateful")
+    assert shared.running_on("db") == ["w1"]
+
+
 def test_bind_mount_on_the_nodes_own_disk_ties_no_slot(swarm):
     create(swarm, "db", BIND, "--stateful")
     swarm.run("node update --availability=drain w1")

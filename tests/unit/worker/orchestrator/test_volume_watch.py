@@ -49,6 +49,12 @@ class Host:
     async def examine(self, _task_id, mount):
         return Verdict(types.STORAGE_SHARED if mount.source in self._shared else types.STORAGE_OWN)
 
+    async def bound_engine_volumes(self):
+        return self._shared
+
+    async def examine_engine_volume(self, name):
+        return Verdict(types.STORAGE_SHARED)
+
     async def is_empty(self, name, *, docker):
         return not any((self.volumes.folder / name).iterdir())
 
@@ -149,6 +155,13 @@ async def test_vanished_volume_is_missing_until_it_has_files_or_a_writer(tmp_pat
     await scan(tmp_path)
     volume.mkdir()
     assert missing(await scan(tmp_path, task("db"))) == []
+
+
+async def test_engines_bound_volume_is_examined_before_any_task_uses_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(volume_watch, "_PAUSE_S", 0)
+    report = (await scan(tmp_path, engine=["external", "plain"], shared=["external"])).capabilities.volumes
+    assert [each.name for each in report.copies if each.storage == types.STORAGE_SHARED] == ["external"]
+    assert users(await scan(tmp_path, engine=["plain"])) == {("plain", True): []}
 
 
 async def test_removed_volume_is_not_missing(tmp_path):

@@ -40,6 +40,9 @@ class StorageProbe:
         """Return whose data a bind mount or a named volume of one of this node's tasks has."""
         return await self._classify(await self._backing(task_id, mount) or Backing(Kind.VOLUME))
 
+    async def examine_engine_volume(self, name: str) -> Verdict:
+        return await self._classify(await self._find_volume(name, True) or Backing(Kind.VOLUME))
+
     async def restart_obstacle(self, task: types.Task) -> str:
         """Return why a task's storage rules out a restart in place, or ""."""
         for mount in writable_mounts(task.spec):

@@ -54,6 +54,9 @@ class VolumeWatch:
         """The tasks that ran since the last scan, which may be gone by the next."""
         self._storage: dict[str, dict[int, Storage]] = {}
         """What each started task's mounts have turned out to be so far, by their index."""
+        self._unused: dict[records.Key, Storage] = {}
+        """The same for the engine's bound volumes. A shared one is no copy to choose from."""
+        self._in_engine: set[records.Key] = set()
         self._examinations = Jobs()
         self._seen: object = None
         self._due = asyncio.Event()
@@ -120,7 +123,13 @@ class VolumeWatch:
             )
             found = await self._list(known, started)
             found -= await self._still_missing(known, found, started)
-            self._keep(records.updated(known, found, started))
+            if (in_engine := {key for key in found if key.docker}) != self._in_engine:
+                self._in_engine = in_engine
+                self._examinations.start(self._examine_engine_volumes())
+            scanned = records.updated(known, found, started)
+            for record in (each for each in scanned.copies if not each.storage):
+                record.storage = self._unused.get(records.key_of(record), types.STORAGE_UNSPECIFIED)
+            self._keep(scanned)
 
     async def _list(self, known: types.VolumeReport, started: Iterable[records.Started]) -> set[records.Key]:
         used = {each.name for each in known.copies}.union(*(local_volumes(e.task.spec) for e in started))
@@ -175,6 +184,15 @@ class VolumeWatch:
             self._storage[task.meta.id] = found = dict[int, Storage]()
             self._examinations.start(self._examine(task, found))
         return self._storage[task.meta.id]
+
+    async def _examine_engine_volumes(self) -> None:
+        keys = {records.Key(name, docker=True) for name in await self._executors.bound_engine_volumes()}
+        self._unused = {key: storage for key, storage in self._unused.items() if key in keys}
+        for key in sorted(keys - self._unused.keys()):
+            self._unused[key] = types.STORAGE_UNSPECIFIED  # a dead mount is asked only once
+            with suppress(OSError):
+                self._unused[key] = (await self._executors.storage.examine_engine_volume(key.name)).storage
+                self._due.set()
 
     async def _examine(self, task: types.Task, found: dict[int, Storage]) -> None:
         for index, mount in enumerate(task.spec.mounts):

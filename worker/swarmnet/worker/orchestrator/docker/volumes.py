@@ -59,18 +59,16 @@ class EngineVolumes:
         on_disk = (each for each in volumes if (each.get("Options") or {}).get("type") not in FILE_SYSTEMS)
         return [each["Name"] for each in on_disk if not _ANONYMOUS.fullmatch(each["Name"])]
 
+    async def bound_names(self) -> list[str]:
+        """Return the volumes that are other directories of the host, which may be on shared storage."""
+        volumes = await self._ask({"driver": ["local"]}) or ()
+        return [each["Name"] for each in volumes if _backing_of(each).kind is Kind.DIRECTORY]
+
     async def backing(self, name: str) -> Backing | None:
         """Return what a volume is, whoever created it, or None if there is none. Wait for a silent engine."""
         while (volumes := await self._ask({"name": [name]})) is None:  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
-        for each in (volume for volume in volumes if volume["Name"] == name):
-            if each["Driver"] != "local" and each.get("Scope") == "global":
-                return Backing(Kind.GLOBAL_PLUGIN, name=each["Driver"])
-            found = declared_backing(Mount(volume_driver=each["Driver"], volume_options=each.get("Options")))
-            return (
-                found._replace(path=each["Mountpoint"]) if found.kind in (Kind.VOLUME, Kind.PLUGIN) else found
-            )
-        return None
+        return next((_backing_of(each) for each in volumes if each["Name"] == name), None)
 
     async def _list(self) -> list[dict[str, Any]]:
         return await self._ask({"label": [self._owner]}) or []
@@ -80,3 +78,10 @@ class EngineVolumes:
             async with asyncio.timeout(_TIMEOUT_S):
                 return (await untyped(self._engine.volumes).list(filters=filters))["Volumes"] or []
         return None
+
+
+def _backing_of(volume: dict[str, Any]) -> Backing:
+    if volume["Driver"] != "local" and volume.get("Scope") == "global":
+        return Backing(Kind.GLOBAL_PLUGIN, name=volume["Driver"])
+    found = declared_backing(Mount(volume_driver=volume["Driver"], volume_options=volume.get("Options")))
+    return found._replace(path=volume["Mountpoint"]) if found.kind in (Kind.VOLUME, Kind.PLUGIN) else found

@@ -95,7 +95,7 @@ def _is_plain_volume(mount: types.Mount, storage: Storage) -> bool:
 
 def _is_unlisted(record: types.VolumeCopy) -> bool:
     """Report whether a volume exists although no executor lists it among those on its disk."""
-    return record.bound or not holds_slot(record.storage)
+    return record.bound or (bool(record.users) and not holds_slot(record.storage))
 
 
 def _after(before: types.VolumeCopy | None, key: Key, uses: Sequence[_Use]) -> types.VolumeCopy:

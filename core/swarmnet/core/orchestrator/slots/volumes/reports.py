@@ -50,8 +50,14 @@ class Reports:
         """Report whether a volume is the node's own. Until it has said, the other nodes' word counts."""
         if self.missing.on(name, node_id):
             return True
-        records = self.copies.on(name, node_id) or chain.from_iterable(self.copies.of(name).values())
-        return not self.copies.of(name) or any(holds_slot(each.storage) for each in records)
+        if records := list(filter(_is_telling, self.copies.on(name, node_id))):
+            return any(holds_slot(each.storage) for each in records)
+        has_record = False
+        for record in filter(_is_telling, chain.from_iterable(self.copies.of(name).values())):
+            if holds_slot(record.storage):
+                return True
+            has_record = True
+        return not has_record
 
     def replace(self, node_id: str, old: types.VolumeReport, new: types.VolumeReport) -> set[str]:
         """Replace a node's report, and return the names of the volumes that it no longer has."""
@@ -62,6 +68,11 @@ class Reports:
         self.mounts.replace(node_id, old.mounts, new.mounts)
         removed = self.copies.replace(node_id, old.copies, new.copies)
         return set() if new.omitted else removed
+
+
+def _is_telling(record: types.VolumeCopy) -> bool:
+    """Report whether a record says what a volume is. A bound directory of 0.7.0 may be anything."""
+    return bool(record.storage) or not record.bound
 
 
 def _is_valid(record: types.VolumeCopy) -> bool:
