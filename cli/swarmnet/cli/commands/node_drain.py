@@ -184,7 +184,7 @@ def _replacement(tasks: list[types.Task], cut_off: Collection[str]) -> tuple[_Mo
     elif (is_ended(new) and not new.host_fault) or new.unreachable:
         return _Move.FAILED, f"its replacement does not run: {new.message}"
     elif not is_placed(new) and (code := reason_of(new)) and code != types.TASK_REASON_PREDECESSOR:
-        if new.spec.stateful and local_volumes(new.spec):
+        if new.spec.stateful and local_volumes(new.spec) and code != types.TASK_REASON_NO_NODE:
             return _Move.DONE, "stays with its data, and is stopped until the node is active"
         return _Move.DONE, f"its replacement is pending: {new.message}"
     if not is_running(new):

@@ -359,6 +359,22 @@ def test_reader_does_not_wait_for_a_writer_that_cannot_move(swarm):
     assert swarm.running_on("nginx") == ["w2"]
 
 
+def test_reader_elsewhere_does_not_wait_for_a_writers_restart(swarm):
+    swarm.create("app", WRITE, "--restart-delay=1h")
+    swarm.hosts["w1"].end(swarm.processes("app")[0].meta.id, types.TASK_STATE_FAILED)
+    swarm.create("nginx", READ, on("w2"))
+    assert swarm.running_on("nginx") == ["w2"]
+
+
+@pytest.mark.parametrize(("is_shared", "node"), [(True, "w2"), (False, "w1")])
+def test_update_waits_for_a_sick_host_only_for_its_own_data(swarm, is_shared, node):
+    swarm.hosts["w1"].shared = {"data"} if is_shared else set()
+    swarm.create("db", BOUND)
+    swarm.set_fault("w1", "its disk is full")
+    swarm.run("service update -d --force db")
+    assert swarm.running_on("db") == [node]
+
+
 def test_first_deploy_puts_a_reader_beside_its_writer(swarm):
     services = {
         name: {"image": "host", "command": "true", "volumes": [volume], "networks": ["net"]}

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import UPDATE_PACE_S
-from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import SlotKey, slot_key
 from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots import evictions, updates
@@ -22,6 +21,7 @@ from swarmnet.core.orchestrator.slots.evictions import Room, Wait
 from swarmnet.core.orchestrator.slots.machine import Context
 from swarmnet.core.orchestrator.slots.nodes import host_fault, is_drained, is_shutting_down
 from swarmnet.core.orchestrator.slots.updates import Slot
+from swarmnet.core.orchestrator.slots.volumes.names import slot_task
 from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_running, is_wanted
 from swarmnet.core.store.objects import copy_of
@@ -196,7 +196,7 @@ class UpdatePacer(_Pacer):
 
     def _is_tied_to_node(self, task: types.Task) -> bool:
         """Report whether a task's successor needs data that only the task's node has."""
-        return bool(local_volumes(task.spec) and local_volumes(self._service.spec))
+        return self._context.is_tied(task) and self._context.is_tied(slot_task(self._service, task.slot))
 
     def _spare_last_task(self, budget: Budget, turn: Sequence[SlotKey]) -> Sequence[SlotKey]:
         """Leave one task serving if the update only moves tasks, as a drain would."""

@@ -17,13 +17,14 @@ from swarmnet.core.orchestrator.constraints import allowed
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import is_local_volume
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots.nodes import has_left, is_lost
 from swarmnet.core.orchestrator.slots.volumes.names import locations_on
 from swarmnet.core.orchestrator.slots.volumes.outcomes import Blocked, Fresh, list_nodes
 from swarmnet.core.orchestrator.slots.volumes.seeker import Seeker
 from swarmnet.core.orchestrator.slots.volumes.twins import RENAME_ADVICE, are_twins, repository_of
 from swarmnet.core.orchestrator.storage import Kind, Storage, declared_backing, may_be_shared
-from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_wanted
+from swarmnet.core.orchestrator.tasks import is_ended, is_wanted
 from swarmnet.core.text.timestamps import seconds
 
 
@@ -96,7 +97,7 @@ class Exclusion:
     def _is_unlisted(self, running: types.RunningSlot) -> bool:
         """Report whether the state has no task that shows when this one has stopped."""
         stored = self._transaction.peek(types.Task, running.task_id)
-        return stored is None or not is_placed(stored) or stored.state == types.TASK_STATE_ORPHANED
+        return stored is None or not was_assigned(stored) or stored.state == types.TASK_STATE_ORPHANED
 
     # Other services
 
@@ -151,8 +152,8 @@ class Exclusion:
         for task in self._tasks_of(service.meta.id):
             if is_on_node(task):
                 yield task
-            elif is_wanted(task) and (is_ended(task) or not is_placed(task)):
-                yield from list(filter(is_placed, self._placement.in_slot(task)))[-1:]
+            elif is_wanted(task) and (is_ended(task) or not was_assigned(task)):
+                yield from list(filter(was_assigned, self._placement.in_slot(task)))[-1:]
 
     # The task's storage
 
@@ -163,7 +164,7 @@ class Exclusion:
     def _has_used(self, overlap: _Overlap) -> bool:
         return any(
             overlap.location in locations_on(task, overlap.node)
-            for task in filter(is_placed, self._tasks_of(self._task.service_id))
+            for task in filter(was_assigned, self._tasks_of(self._task.service_id))
             if overlap.is_shared or task.node_id == overlap.node.meta.id
         )
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.mounts import is_local_volume
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots.volumes.names import mount_on
 from swarmnet.core.orchestrator.slots.volumes.seeker import Seeker
 from swarmnet.core.orchestrator.storage import location_of
 from swarmnet.core.orchestrator.task_reasons import reason_of
-from swarmnet.core.orchestrator.tasks import is_placed
 
 
 def expected_data(seeker: Seeker, assigned: types.Task, node: types.Node) -> list[types.ExpectedData]:
@@ -29,7 +29,7 @@ def was_rejected_on(seeker: Seeker, node: types.Node) -> bool:
 
 def last_without_data(tasks: Sequence[types.Task]) -> types.Task | None:
     """Return the last of these tasks that had a node, if its worker did not find its data."""
-    last = next(filter(is_placed, reversed(tasks)), None)
+    last = next(filter(was_assigned, reversed(tasks)), None)
     is_rejected = last is not None and last.state == types.TASK_STATE_REJECTED
     return last if last and is_rejected and reason_of(last) == types.TASK_REASON_VOLUME else None
 

@@ -10,12 +10,12 @@ from swarmnet.core.orchestrator.constraints import allowed
 from swarmnet.core.orchestrator.modes import is_job, is_single
 from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots.nodes import has_left, is_lost, may_keep
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies, Copy
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
 from swarmnet.core.orchestrator.slots.volumes.names import volumes_on
 from swarmnet.core.orchestrator.slots.volumes.outcomes import Found
-from swarmnet.core.orchestrator.tasks import is_placed
 from swarmnet.core.store.state import Transaction
 
 
@@ -77,4 +77,4 @@ class Seeker:
             return self.home.volumes if is_home else ()
         # A global slot has no home, but only one node.
         earlier = () if self.slot.slot else self.transaction.get_index(Placement).in_slot(self.task)
-        return {name for task in filter(is_placed, earlier) for name in volumes_on(task, node)}
+        return {name for task in filter(was_assigned, earlier) for name in volumes_on(task, node)}
