@@ -256,6 +256,17 @@ def test_restore_starts_no_service_beside_its_later_name(swarm):
     assert swarm.running_on("db") == ["w1"]
 
 
+@pytest.mark.parametrize("mounts", [BOUND, f"{WRITE} {BIND.replace('target=/srv', 'target=/mnt')}"])
+def test_choice_of_an_own_copy_ends_the_wait_for_reports(swarm, mounts):
+    create(swarm, "db", mounts, "--stateful")
+    swarm.hosts["w1"].reboot()
+    swarm.restore(swarm.state.freeze()())
+    swarm.report_volumes("w1")
+    swarm.say_hello("w1")
+    swarm.run("volume choose --node=w1 data db.1")
+    assert swarm.running_on("db") == ["w1"]
+
+
 def test_node_that_never_returns_from_a_restore_holds_only_slots_that_it_may_run(shared):
     create(shared, "stayed", NFS, "--stateful", on("w1"))
     create(shared, "stopped", BIND, "--stateful --env=A=b", on("w2"))

@@ -57,6 +57,8 @@ class Exclusion:
 
     def _await_reports(self) -> Blocked | None:
         """Wait for the nodes on which the slot may have started since the recovered state was saved."""
+        if self._seeker.written:
+            return None  # `search` waits for them, and lets an operator choose a copy instead
         nodes = [node for node in self._seeker.unreported_nodes() if self._may_run_slot(node)]
         if not nodes or self._was_found_at_recovery():
             return None
