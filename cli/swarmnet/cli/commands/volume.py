@@ -167,8 +167,7 @@ def choose(session: Session, name: str, slot: str, node: str, empty: bool) -> No
     Example:
       swarmnet volume choose --node w2 data db.1
     """
-    request = control_pb2.ChooseVolumeRequest(
-        ref=name, node=worker_ref(session, node), slot=slot, empty=empty
-    )
+    request = control_pb2.ChooseVolumeRequest(node=worker_ref(session, node), slot=slot)
+    request.ref, request.empty_ref = ("", name) if empty else (name, "")
     session.manager.ChooseVolume(request)
     echo(name)

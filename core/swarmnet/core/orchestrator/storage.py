@@ -111,8 +111,10 @@ def _of_path(path: PurePath, mounted: Mapping[PurePath, str]) -> Verdict:
         return verdict
     # Part of the tree is this node's, and part may be shared.
     below = (_of_type(kind).cause for point, kind in mounted.items() if point.is_relative_to(path))
-    cause = next(filter(None, below), "")
-    return Verdict(types.STORAGE_UNCERTAIN, cause) if cause else verdict
+    if cause := next(filter(None, below), ""):
+        return Verdict(types.STORAGE_UNCERTAIN, cause)
+    is_disk = verdict.storage == types.STORAGE_OWN and path in mounted
+    return Verdict(types.STORAGE_OWN_DISK) if is_disk else verdict
 
 
 def _of_type(name: str) -> Verdict:

@@ -2731,23 +2731,23 @@ class ChooseVolumeRequest(_message.Message):
     REF_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
-    EMPTY_FIELD_NUMBER: _builtins.int
+    EMPTY_REF_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     node: _builtins.str
     slot: _builtins.str
-    empty: _builtins.bool
-    """start without the data that is gone from `node`. Since 0.8.0"""
+    empty_ref: _builtins.str
+    """Instead of `ref`: the volume or host directory whose data is gone from `node`, and may be empty. Since 0.8.0"""
     def __init__(
         self,
         *,
         ref: _builtins.str = ...,
         node: _builtins.str = ...,
         slot: _builtins.str = ...,
-        empty: _builtins.bool = ...,
+        empty_ref: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty", b"empty", "node", b"node", "ref", b"ref", "slot", b"slot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty_ref", b"empty_ref", "node", b"node", "ref", b"ref", "slot", b"slot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -208,6 +208,8 @@ class _StorageEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Storage.Value
     """it may be either"""
     STORAGE_TRANSIENT: _Storage.ValueType  # 4
     """it keeps no data, like a volume in memory or a socket"""
+    STORAGE_OWN_DISK: _Storage.ValueType  # 5
+    """like OWN, and the directory is a mount point"""
 
 class Storage(_Storage, metaclass=_StorageEnumTypeWrapper):
     """What a worker has found behind a mount."""
@@ -222,6 +224,8 @@ STORAGE_UNCERTAIN: Storage.ValueType  # 3
 """it may be either"""
 STORAGE_TRANSIENT: Storage.ValueType  # 4
 """it keeps no data, like a volume in memory or a socket"""
+STORAGE_OWN_DISK: Storage.ValueType  # 5
+"""like OWN, and the directory is a mount point"""
 Global___Storage: _TypeAlias = Storage  # noqa: Y015
 
 class _Departure:
@@ -1456,20 +1460,20 @@ class ExpectedData(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MOUNT_FIELD_NUMBER: _builtins.int
-    SHARED_FIELD_NUMBER: _builtins.int
+    MOUNTED_FIELD_NUMBER: _builtins.int
     mount: _builtins.int
     """index in ServiceSpec.mounts"""
-    shared: _builtins.bool
-    """an empty directory on the node's own disk does not count"""
+    mounted: _builtins.bool
+    """an empty local directory on which nothing is mounted does not count"""
     def __init__(
         self,
         *,
         mount: _builtins.int = ...,
-        shared: _builtins.bool = ...,
+        mounted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mount", b"mount", "shared", b"shared"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mount", b"mount", "mounted", b"mounted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -258,7 +258,7 @@ def test_restore_starts_no_service_beside_its_later_name(swarm):
 
 @pytest.mark.parametrize("mounts", [BOUND, f"{WRITE} {BIND.replace('target=/srv', 'target=/mnt')}"])
 def test_choice_of_an_own_copy_ends_the_wait_for_reports(swarm, mounts):
-    create(swarm, "db", mounts, "--stateful")
+    swarm.create("db", mounts, "--stateful")
     swarm.hosts["w1"].reboot()
     swarm.restore(swarm.state.freeze()())
     swarm.report_volumes("w1")
@@ -345,8 +345,18 @@ def test_worker_is_told_which_data_to_expect(swarm):
     swarm.create("db", DB, BIND.replace("target=/srv", "target=/mnt"))
     assert not swarm.processes("db")[0].expected_data
     swarm.run("service update -d --force db")
-    expected = [types.ExpectedData(mount=0), types.ExpectedData(mount=1, shared=True)]
+    expected = [types.ExpectedData(mount=0), types.ExpectedData(mount=1, mounted=True)]
     assert list(swarm.processes("db")[0].expected_data) == expected
+
+
+@pytest.mark.parametrize("mount", [BIND, BOUND, WRITE])
+def test_disk_of_its_own_is_expected_only_on_its_node(swarm, mount):
+    swarm.hosts["w1"].examine = lambda task: {0: types.STORAGE_OWN_DISK}
+    swarm.create("db", mount, on("w1"))
+    swarm.run("service update -d --force db")
+    assert list(swarm.processes("db")[0].expected_data) == [types.ExpectedData(mounted=True)]
+    swarm.run("service update -d --constraint-rm=node.hostname==w1 --constraint-add=node.hostname==w2 db")
+    assert not swarm.processes("db")[0].expected_data
 
 
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])

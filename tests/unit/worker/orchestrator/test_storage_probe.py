@@ -58,7 +58,8 @@ def probe(monkeypatch, tmp_path):
     [
         (bind("/x/nas-copy"), OWN, ""),
         (bind("/x/nas/db"), SHARED, "nfs4"),
-        (bind("/x/nas/cache"), OWN, ""),
+        (bind("/x/nas/cache"), types.STORAGE_OWN_DISK, ""),
+        (bind("/x/nas/cache/db"), OWN, ""),
         (bind("/x"), UNCERTAIN, "nfs4"),
         (bind("link"), SHARED, "nfs4"),
         (bind("pipe"), TRANSIENT, ""),
@@ -111,12 +112,12 @@ async def test_expected_volume_must_exist(probe):
     assert "`swarmnet volume choose --empty --node n new db.1`" in await missing(probe, volume("new"))
 
 
-async def test_expected_shared_storage_is_no_bare_mount_point(probe, tmp_path):
+async def test_expected_file_system_is_no_bare_mount_point(probe, tmp_path):
     (folder := tmp_path / "mount-point").mkdir()
-    assert "here it is an empty local directory" in await missing(probe, bind(folder), shared=True)
-    assert not await missing(probe, bind("/x/nas/db"), shared=True)
+    assert "nothing is mounted on" in await missing(probe, bind(folder), mounted=True)
+    assert not await missing(probe, bind("/x/nas/db"), mounted=True)
     (folder / "rows").touch()  # as on the file server itself
-    assert not await missing(probe, bind(folder), shared=True)
+    assert not await missing(probe, bind(folder), mounted=True)
 
 
 def test_location_is_equal_for_the_same_data_and_has_no_password():

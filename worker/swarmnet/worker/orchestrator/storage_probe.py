@@ -60,8 +60,8 @@ class StorageProbe:
             backing = await self._backing(spec.task_id, mount)
             if backing is None:
                 problem = f"volume {mount.source} is not on this node"
-            elif expected.shared and await self._is_bare_mount_point(backing):
-                problem = f"{backing.path} was shared storage, but here it is an empty local directory"
+            elif expected.mounted and await self._is_bare_mount_point(backing):
+                problem = f"nothing is mounted on {backing.path}, which is an empty local directory"
             else:
                 continue
             if not spec.service_spec.stateful:

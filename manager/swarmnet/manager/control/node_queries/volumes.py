@@ -80,6 +80,10 @@ class VolumeHandlers(HandlerGroup):
     async def ChooseVolume(
         self, request: control.ChooseVolumeRequest, context: object
     ) -> control.ChooseVolumeResponse:
+        if request.ref and request.empty_ref:
+            raise InvalidArgument("ref and empty_ref exclude each other", hint="Set only one of them.")
+        name, is_empty = request.ref or request.empty_ref, bool(request.empty_ref)
+
         def decide(transaction: Transaction) -> None:
             node = lookup.node(transaction, request.node)
             tasks = list(filter(is_wanted, lookup.named_tasks(self._store.state, request.slot)))
@@ -88,18 +92,18 @@ class VolumeHandlers(HandlerGroup):
                     f"no such slot: {request.slot}", hint="`swarmnet status` names the slots that wait."
                 )
             task = transaction.edit(tasks[-1])
-            is_repeated = (task.chosen_node_id, task.accepts_empty) == (node.meta.id, request.empty)
-            if is_repeated and _mounts(task, node, request.ref):
+            is_repeated = (task.chosen_node_id, task.accepts_empty) == (node.meta.id, is_empty)
+            if is_repeated and _mounts(task, node, name):
                 return
             # A choice can be changed until the task has started.
             task.chosen_node_id, task.accepts_empty = "", False
-            if not (request.empty and _was_rejected(transaction, task, node, request.ref)):
+            if not (is_empty and _was_rejected(transaction, task, node, name)):
                 _check_choice(Destinations(transaction, seconds(self._store.now())), task, node, request)
-            task.chosen_node_id, task.accepts_empty = node.meta.id, request.empty
+            task.chosen_node_id, task.accepts_empty = node.meta.id, is_empty
             transaction.put(task)
             event = self._action_event("volume-choose", (task.service_id, task.spec.name))
-            event.attributes.update(volume=request.ref, slot=str(task.slot), node=node.hostname)
-            event.attributes.update({"empty": "true"} if request.empty else {})
+            event.attributes.update(volume=name, slot=str(task.slot), node=node.hostname)
+            event.attributes.update({"empty": "true"} if is_empty else {})
             transaction.add_event(event)
 
         await self._store.transact(decide)
@@ -120,26 +124,27 @@ def _check_choice(
     destinations: Destinations, task: types.Task, node: types.Node, request: control.ChooseVolumeRequest
 ) -> None:
     """Raise FailedPrecondition unless the task waits for a choice, and can use the chosen copy."""
+    name, is_empty = request.ref or request.empty_ref, bool(request.empty_ref)
     found = None if is_placed(task) else destinations.of(task, lambda *_: True)
     if not isinstance(found, Blocked) or not found.choices:
         raise FailedPrecondition(
             f"{request.slot} does not wait for a choice between copies",
             hint=f"Run `swarmnet service ps --no-trunc {task.spec.name}` to see its state.",
         )
-    chosen = [each for each in found.choices if (each.name, each.node.meta.id) == (request.ref, node.meta.id)]
+    chosen = [each for each in found.choices if (each.name, each.node.meta.id) == (name, node.meta.id)]
     if not chosen:
         raise FailedPrecondition(
-            f"{request.slot} cannot use a volume {request.ref} on node {node.hostname}",
+            f"{request.slot} cannot use a volume {name} on node {node.hostname}",
             hint=f"Its copies are on {list_nodes(e.node for e in found.choices)}; see `swarmnet volume ls`.",
         )
-    if chosen[0].is_gone and not request.empty:
+    if chosen[0].is_gone and not is_empty:
         raise FailedPrecondition(
-            f"volume {request.ref} is gone from node {node.hostname}",
+            f"volume {name} is gone from node {node.hostname}",
             hint="To start with an empty one there, add --empty.",
         )
-    if request.empty and not chosen[0].is_gone:
+    if is_empty and not chosen[0].is_gone:
         raise FailedPrecondition(
-            f"node {node.hostname} has a volume {request.ref}", hint="To start on that copy, omit --empty."
+            f"node {node.hostname} has a volume {name}", hint="To start on that copy, omit --empty."
         )
     if not allowed(task.spec.constraints, node):
         raise FailedPrecondition(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.mounts import is_local_volume
@@ -39,21 +40,24 @@ def _known_data(seeker: Seeker, assigned: types.Task, node: types.Node) -> Itera
         if declared.read_only or not declared.source:
             continue
         mount = mount_on(declared, assigned, node)
-        if _has_shared_data(seeker, mount):
-            yield types.ExpectedData(mount=index, shared=True)
+        if _was_mounted(seeker, mount, node):
+            yield types.ExpectedData(mount=index, mounted=True)
         elif is_local_volume(declared) and _has_own_data(seeker, mount.source, node):
             yield types.ExpectedData(mount=index)
 
 
-def _has_shared_data(seeker: Seeker, mount: types.Mount) -> bool:
-    """Report whether the slot has written to the mount on a node where it was shared storage."""
-    by_node = seeker.homes.reports.mounts.of(location_of(mount))
-    return any(
-        record.storage == types.STORAGE_SHARED and user.service == seeker.spec.name
-        for records in by_node.values()
-        for record in records
-        for user in record.users
+def _was_mounted(seeker: Seeker, mount: types.Mount, node: types.Node) -> bool:
+    """Report whether the service has written to the mount on shared storage, or on a disk of this node."""
+    reports, location = seeker.homes.reports, location_of(mount)
+    anywhere = (record for records in reports.mounts.of(location).values() for record in records)
+    here = list(reports.mounts.on(location, node.meta.id))
+    if mount.source in seeker.last_volumes(node):
+        here += reports.copies.on(mount.source, node.meta.id)
+    records = chain(
+        (record for record in anywhere if record.storage == types.STORAGE_SHARED),
+        (record for record in here if record.storage == types.STORAGE_OWN_DISK),
     )
+    return any(user.service == seeker.spec.name for record in records for user in record.users)
 
 
 def _has_own_data(seeker: Seeker, name: str, node: types.Node) -> bool:
