@@ -35,7 +35,12 @@ COUNTED = {
         "twins refused",
         "vanished volumes judged",
     ],
-    "deploys": ["unchanged deploys", "unhealthy tasks replaced", "probes beside unready tasks"],
+    "deploys": [
+        "successor trials",
+        "unchanged deploys",
+        "unhealthy tasks replaced",
+        "probes beside unready tasks",
+    ],
     "cluster": ["daemons upgraded", "promotions", "root rotations", "restores", "copies chosen"],
     "restarts": [
         "crashed tasks back without a leader",

@@ -50,6 +50,24 @@ class TryPacing(_Trials):
         return {"pacing trials": len(SCRIPTS)}
 
 
+class TrySuccessors(_Trials):
+    """`trial successors SEED` runs the scripts of invariants/successors.py."""
+
+    verb = "trial successors"
+
+    def expect(self, model: Model, seed: str) -> None:
+        super().expect(model, seed)
+        require(not model.outdated)
+
+    def perform(self, swarm: Swarm, seed: str) -> dict[str, int]:
+        from tests.explore.driver import trials
+        from tests.explore.invariants.successors import SCRIPTS
+
+        swarm.settle()
+        trials.run(swarm, SCRIPTS, seed, at_once=len(SCRIPTS))
+        return {"successor trials": len(SCRIPTS)}
+
+
 class TryNames(_Trials):
     """`trial names SEED` runs the scripts of invariants/resolving.py."""
 
@@ -80,5 +98,5 @@ class TryClients(_Trials):
         return {"client trials": len(SCRIPTS)}
 
 
-VERBS: Final = (TryPlacement.verb, TryPacing.verb, TryNames.verb, TryClients.verb)
+VERBS: Final = (TryPlacement.verb, TryPacing.verb, TrySuccessors.verb, TryNames.verb, TryClients.verb)
 """Most seeds run each once."""
