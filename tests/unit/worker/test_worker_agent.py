@@ -202,7 +202,7 @@ class Tasks:
         status = self.known.get(task_id)
         return status is not None and status.state <= types.TASK_STATE_RUNNING
 
-    def prepare(self, requests: object) -> None:
+    def prepare(self, requests: Mapping[str, object]) -> None:
         self.requests = requests
 
     def preparation_statuses(self) -> dict[str, dispatcher.TaskStatus]:
@@ -990,6 +990,15 @@ async def test_routing_options_reach_the_data_path(bench: Bench) -> None:
     assert forwarder.ports == (MeshPort("tcp", 8080, 80, ("10.0.1.3",), keep_client_address=True),)
     assert [each.host_ip for each in forwarder.host_ports] == ["10.0.0.0/8"]
     assert server.client_ports == {("tcp", 80)}
+
+
+async def test_only_a_current_assignment_begins_a_preparation(tmp_path: Path) -> None:
+    bench = Bench(tmp_path / "endpoints.json")
+    sent = dispatcher.Assignment(node_id=WORKER, preparations=[{"task_id": TASK}])
+    for receive, prepared in (bench.agent.resume, []), (bench.agent.assign, [TASK]):
+        receive(sent)
+        await bench.agent.reconcile(1)
+        assert list(bench.tasks.requests) == prepared
 
 
 async def test_saved_assignment_keeps_running_tasks_but_starts_and_reports_nothing(tmp_path: Path) -> None:

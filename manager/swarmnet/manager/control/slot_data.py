@@ -47,7 +47,8 @@ def volume_waits(state: State, view: control.ServiceView) -> list[str]:
     """Return why the first few slots wait because of their volumes, except those in `view.waiting`."""
     known, placement = {e.slot for e in view.waiting}, state.get_index(Placement)
     pending = (e for e in placement.unplaced_of(view.service.meta.id).values() if e.slot not in known)
-    waiting = filter(None, (_volume_wait(task, placement.in_slot(task)) for task in pending))
+    vacant = (task for task in pending if placement.serving_predecessor(task) is None)
+    waiting = filter(None, (_volume_wait(task, placement.in_slot(task)) for task in vacant))
     return [f"{SlotName(each.spec.name, each.slot)}: {each.message}" for each in islice(waiting, _MAX_WAITS)]
 
 

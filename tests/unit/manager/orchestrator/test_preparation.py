@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.permissive import trusting_orchestrator
 from tests.sim.slot_world import RUNNING, VOLUME, World
 from tests.unit import local_raft as local
 from tests.unit.manager.orchestrator.test_quorums import pass_time
@@ -384,3 +385,81 @@ def test_only_the_latest_request_can_be_answered_and_only_by_its_node(node_id, n
     world.statuses.offer(node_id, [TaskStatus(task_id=successors(world)[0].meta.id, preparation=answer)])
     local.settle(world.state, *world.plans, now=world.now)
     assert world.tasks("web")[0].desired_state == RUNNING
+
+
+def test_update_that_is_sure_to_start_stops_the_old_task_in_its_first_step():
+    world = World(local.service("web"))
+    world.update("web")
+    local.settle(world.state, trusting_orchestrator().plan, now=world.now)
+    assert [task.desired_state for task in world.tasks("web")] == [types.TASK_STATE_SHUTDOWN, RUNNING]
+
+
+def test_silent_stateful_slot_keeps_no_room_for_a_successor():
+    begin_slow_update(world := swarm(stateful=True))
+    world.mark_down("w1")
+    world.settle()
+    assert successors(world) == []
+
+
+def move_slowly(world):
+    """Begin an update whose successor is promised w2."""
+    local.put(world.state, local.service("busy", constraints=["node.hostname==w1"]))
+    world.settle()
+    begin_slow_update(world)
+    assert [promised_node(task) for task in successors(world)] == ["node-w2"]
+
+
+def test_old_task_stays_if_the_prepared_node_is_lost_before_the_scheduler_notices():
+    move_slowly(world := swarm())
+    world.hosts["w2"].prepares_to = READY
+    world.work("w2")
+    world.mark_down("w2")
+    local.settle(world.state, world.statuses.plan, trusting_orchestrator().plan, now=world.now)
+    assert successors(world)[0].preparation.state == READY
+    assert world.tasks("web")[0].desired_state == RUNNING
+
+
+def test_promise_outlasts_a_new_leaders_wait_for_its_node():
+    move_slowly(world := swarm())
+    world.set_node("w2", state=types.NODE_STATE_UNKNOWN)
+    world.settle()
+    assert [promised_node(task) for task in successors(world)] == ["node-w2"]
+
+
+def test_new_leader_promises_no_node_before_it_has_heard_the_old_tasks():
+    (world := swarm()).update("web", **NEW)
+    local.settle(world.state, trusting_orchestrator().plan, now=world.now)
+    world.set_node("w1", state=types.NODE_STATE_UNKNOWN)
+    world.settle()
+    assert [promised_node(task) for task in successors(world)] == [""]
+    world.reconnect("w1")
+    world.settle()
+    assert (is_updated(world), world.running_on("web")) == (True, ["w1"])
+
+
+def test_rollback_frees_the_promised_room():
+    begin_slow_update(world := swarm(workers=1), **memory(100))
+    local.put(world.state, local.service("late", **memory(1)))
+    world.settle()
+    assert versions(world, "late") == []
+    local.edit(world.state, types.Service, "svc-web", lambda found: updates.roll_back(found, world.now, ""))
+    world.settle()
+    assert versions(world, "late") == [1]
+
+
+def test_prepared_member_does_not_wait_for_a_failure_that_the_update_tolerates():
+    policy = {"parallelism": 1, "failure_action": types.FAILURE_ACTION_CONTINUE}
+    world = swarm(2, stateful=True, update=policy, restart={"condition": types.RESTART_CONDITION_NONE})
+    world.hosts["w1"].starts_as = types.TASK_STATE_FAILED
+    world.update("web", **NEW)
+    world.settle()
+    assert status(world).state == types.UPDATE_STATE_COMPLETED
+
+
+def test_member_that_has_begun_to_move_keeps_its_place_in_the_quorum():
+    pulls(world := swarm(2, workers=3, stateful=True), REQUESTED)
+    for name in "w2", "w1":
+        world.set_node(name, availability=DRAIN)
+        world.settle(waits=False)
+    pulls(world, READY)
+    assert world.running_on("web") == ["w1", "w3"]
