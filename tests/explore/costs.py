@@ -10,7 +10,7 @@ _SECONDS: Final = {
     4: ("disk avoided", "disk heal"),
     5: ("node rejoin", "own dns", "service break", "service stall", "task sicken"),
     6: ("service crowd", "stack rename", "swarm unlock", "volume choose"),
-    7: ("check", "root rotate", "node demote", "trial clients", "trial successors", "task fail"),
+    7: ("check", "root rotate", "node demote", "trial clients", "task fail"),
     10: ("connections drain", "disk named", "node maintain"),
     12: ("first packet", "node drain", "service evict", "service roll", "block esp", "service forward"),
     15: ("service strand", "shutdown watched", "silent", "trial pacing", "trial placement"),

@@ -36,36 +36,20 @@ class TryPlacement(_Trials):
 
 
 class TryPacing(_Trials):
-    """`trial pacing SEED` runs the scripts of invariants/pacing.py."""
+    """`trial pacing SEED` runs the scripts of invariants/pacing.py and invariants/successors.py."""
 
     verb = "trial pacing"
 
     def perform(self, swarm: Swarm, seed: str) -> dict[str, int]:
         from tests.explore.driver import trials
-        from tests.explore.invariants.pacing import SCRIPTS
+        from tests.explore.invariants import pacing, successors
 
         swarm.settle()
+        prepared = () if swarm.model.outdated else successors.SCRIPTS
+        scripts = *pacing.SCRIPTS, *prepared
         is_slow = swarm.model.setup.emulated or swarm.model.setup.qemu
-        trials.run(swarm, SCRIPTS, seed, at_once=2 if is_slow else len(SCRIPTS))
-        return {"pacing trials": len(SCRIPTS)}
-
-
-class TrySuccessors(_Trials):
-    """`trial successors SEED` runs the scripts of invariants/successors.py."""
-
-    verb = "trial successors"
-
-    def expect(self, model: Model, seed: str) -> None:
-        super().expect(model, seed)
-        require(not model.outdated)
-
-    def perform(self, swarm: Swarm, seed: str) -> dict[str, int]:
-        from tests.explore.driver import trials
-        from tests.explore.invariants.successors import SCRIPTS
-
-        swarm.settle()
-        trials.run(swarm, SCRIPTS, seed, at_once=len(SCRIPTS))
-        return {"successor trials": len(SCRIPTS)}
+        trials.run(swarm, scripts, seed, at_once=2 if is_slow else len(scripts))
+        return {"pacing trials": len(pacing.SCRIPTS), "successor trials": len(prepared)}
 
 
 class TryNames(_Trials):
@@ -98,5 +82,5 @@ class TryClients(_Trials):
         return {"client trials": len(SCRIPTS)}
 
 
-VERBS: Final = (TryPlacement.verb, TryPacing.verb, TrySuccessors.verb, TryNames.verb, TryClients.verb)
+VERBS: Final = (TryPlacement.verb, TryPacing.verb, TryNames.verb, TryClients.verb)
 """Most seeds run each once."""
