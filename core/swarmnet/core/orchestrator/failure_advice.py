@@ -59,14 +59,17 @@ def failure_advice(service: str, *, crashed: bool) -> str:
 
 def image_advice(rejected: types.Task) -> str:
     """Return the usual cure if a node may have rejected a task because it could not pull the image, or ""."""
-    name = shlex.quote(rejected.spec.name)
+    name = rejected.spec.name
     if rejected.spec.registry_auth:
         return (
             "If its registry token has expired, log in again and run "
-            f"`swarmnet service update --with-registry-auth {name}`."
+            f"`swarmnet service update --with-registry-auth {shlex.quote(name)}`."
         )
     if rejected.spec.image_digest:
-        return f"If its image is gone from the registry, run `swarmnet service update --image IMAGE {name}`."
+        return (
+            "If its image is gone from the registry, run "
+            f"`swarmnet service update --image IMAGE {shlex.quote(name)}`."
+        )
     return ""
 
 
