@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 import structlog
+from tests.permissive import ignore
 
 from swarmnet.core.limits import (
     ESP_ICV_BITS,
@@ -99,7 +100,7 @@ class Installers:
         namespaces = Namespaces(folder / "netns")
         self._links, self._balancers = (
             Links(namespaces, Netlink(NETLINK_ROUTE)),
-            Balancers(namespaces, NamespaceTables(namespaces)),
+            Balancers(namespaces, NamespaceTables(namespaces, on_repair=ignore)),
         )
         self._batch = folder / "batch"
         lines = [

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import os
 import resource
 import sys
@@ -25,6 +26,7 @@ from typing import Final
 import structlog
 from bench.gossip_fleet import NETWORK, Managers
 from bench.gossip_pieces import FakePeer, LoopLag, current, join, new_node, table
+from tests.permissive import NoProbes, ignore, skip
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -134,7 +136,7 @@ class Node:
 
     def __init__(self, folder: Path, managers: Managers, peers: Sequence[Rumor], endpoints: int) -> None:
         self._managers, self._peers, self._endpoints = managers, peers, endpoints
-        self.datapath = TimedDatapath(folder / "run", folder / "state")
+        self.datapath = TimedDatapath(folder / "run", folder / "state", (), offload=False)
         self.gossip = new_node(managers, lambda _: self.agent.wake())
         network = NetworkReconciler(
             _UNDERLAY,
@@ -147,13 +149,24 @@ class Node:
             pair_keys_dir=folder / "pair-keys",
             notify=lambda _: None,
             on_key_dropped=lambda: None,
+            encap=False,
+            serve_dns=skip,
+            check_fit=ignore,
+            prober=NoProbes(),
+            report_tunnels=ignore,
         )
         self.agent = Agent(
             network,
             TaskReconciler(
                 FakeExecutor(),
                 lambda: None,
-                Restarter(HistoryFiles(None), lambda _: asyncio.sleep(0, ""), lambda: None),
+                Restarter(
+                    HistoryFiles(None),
+                    lambda _: asyncio.sleep(0, ""),
+                    lambda: None,
+                    ping=skip,
+                    state_since=lambda _: math.inf,
+                ),
             ),
             self._reported,
         )

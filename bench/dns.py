@@ -30,6 +30,7 @@ from typing import Final, NamedTuple
 
 import structlog
 from bench.report import Report, Target, new_parser, parse, reporting
+from tests.permissive import ignore
 
 from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.core.network.dns_messages import AAAA, A, encode_name
@@ -126,13 +127,16 @@ async def serve(folder: Path) -> None:
 
     set_switch_interval()
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    tables, archive = NamespaceTables(Namespaces(folder / "netns")), FlowArchive(folder / "flows")
+    tables, archive = (
+        NamespaceTables(Namespaces(folder / "netns"), on_repair=ignore),
+        FlowArchive(folder / "flows"),
+    )
     egress = EgressEnforcer(tables, folder / "egress", archive, ThreadPoolExecutor(1))
 
     def admit(sandbox_id: str, name: str, addresses: list[bytes]) -> Future[None] | None:
         return egress.on_answer(sandbox_name(sandbox_id), name, addresses)
 
-    resolvers = Resolvers(listen, HostFiles(folder / "none"), folder / "names.json", admit)
+    resolvers = Resolvers(listen, HostFiles(folder / "none"), folder / "names.json", admit, capture=ignore)
     await resolvers.serve(
         dict.fromkeys((TASK, OTHER_TASK), View("me", (), (make_zone(),), True, (UPSTREAM,)))
     )

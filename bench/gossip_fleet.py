@@ -187,7 +187,9 @@ class Fleet:
         node_id = make_id(secrets.token_bytes(16))
         address = f"127.21.{index // 200}.{index % 200 + 1}:7946"
         key = self.managers.pair_key(node_id)
-        gossip = Gossip(node_id, address, address, lambda _: self._on_changed(node_id), pair_key=key)
+        gossip = Gossip(
+            node_id, address, address, lambda _: self._on_changed(node_id), pair_key=key, meta=b""
+        )
         return Node(node_id, address, gossip)
 
     def _has_converged(self) -> bool:

@@ -43,6 +43,7 @@ from swarmnet.core.network.gossip.messages import (
     with_signature,
 )
 from swarmnet.core.network.gossip.outbox import SyncRequest
+from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES, Sealer, receiver
 from swarmnet.core.network.gossip.signatures import Verifier, delta_statement
 from swarmnet.core.network.gossip.table import Delta, Entry
@@ -106,6 +107,7 @@ class FakePeer:
             self.rumor.boot,
             pair_key=managers.pair_key(self.node_id),
             vouched=new_verifier(managers).vouched,
+            derive=gossip_cipher,
         )
         for scope in (GOSSIP_SCOPE, NETWORK):
             self.sealer.set_epochs(current(managers, scope))
@@ -168,7 +170,7 @@ async def _until(condition: Callable[[], bool]) -> None:
 
 def new_node(managers: Managers, changed: Callable[[str], None] = lambda _: None) -> Gossip:
     node_id = make_id(secrets.token_bytes(16))
-    node = Gossip(node_id, _NODE, _NODE, changed, pair_key=managers.pair_key(node_id))
+    node = Gossip(node_id, _NODE, _NODE, changed, pair_key=managers.pair_key(node_id), meta=b"")
     node.set_endpoint_key(managers.public)
     node.set_pair_keys(managers.voucher(node_id), {})
     return node
@@ -207,7 +209,7 @@ async def pipeline(pings: int) -> Answer:
 
 
 def _ping(number: int, rumor: Rumor) -> bytes:
-    return Ping(number).frame() + rumor_frame(rumor)
+    return Ping(number, members=0).frame() + rumor_frame(rumor)
 
 
 def send_all(datagrams: Sequence[bytes], ready: Event, go: Event) -> None:
@@ -246,6 +248,7 @@ class Pair:
             started_ms=int(time.time() * 1000) + int(1000 * self._now),
             randomness=random.Random(),
             pair_key=self._managers.pair_key(name),
+            meta=b"",
         )
         core.set_endpoint_key(self._managers.public)
         core.set_pair_keys(self._managers.voucher(name), self._managers.public_keys(_ADDRESSES))
@@ -348,7 +351,7 @@ async def memory(endpoints: int) -> Answer:
         while len(node.endpoints(NETWORK)) < endpoints:
             changed.clear()
             await changed.wait()
-    neighbours = RemoteEndpoints()
+    neighbours = RemoteEndpoints(saved=(), versions=None)
     believed = neighbours.update(NETWORK, node.endpoints(NETWORK), owners, owners, 0.0)
     await asyncio.sleep(1.0)
     held_up_s = loop_lag.stop()

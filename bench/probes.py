@@ -29,6 +29,7 @@ from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths import path as paths
 from swarmnet.core.network.paths import probe as wire
+from swarmnet.core.network.paths.lanes import Offer
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.paths.prober import Prober
@@ -48,7 +49,14 @@ class Peers:
         self._ends = {}
         for peer in peers:
             for encrypted in (False, True):
-                path = paths.Path(encrypted=encrypted, may_fall_back=False, ipv6=False, seed=peer.node_index)
+                path = paths.Path(
+                    encrypted=encrypted,
+                    may_fall_back=False,
+                    ipv6=False,
+                    seed=peer.node_index,
+                    offer=Offer.READY,
+                    behind_nat=False,
+                )
                 head = wire.headers(VNI + encrypted, peer.node_index)
                 head += wire.tag(None, peer.node_id, worker.name, encrypted=encrypted)
                 self._ends[wire.tag(None, worker.name, peer.node_id, encrypted=encrypted)] = path, head
@@ -83,6 +91,7 @@ def start_prober(report: Report, worker: Host, peers: tuple[Peer, ...]) -> async
         wake=lambda: report.fail("a healthy path changed its state"),
         report=lambda _: report.fail("a healthy path has a condition"),
         notify=lambda _: None,
+        behind_nat=False,
     )
     members = [Rumor(each.node_id, "", 1, State.ALIVE) for each in peers]
     wanted = replace(wanted, networks=(first, replace(second, encrypted=True)))

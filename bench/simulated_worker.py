@@ -13,6 +13,7 @@ from typing import Final
 
 import grpc.aio
 import structlog
+from tests.permissive import ignore, keep_error
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import encryption_pb2 as encryption
@@ -60,6 +61,8 @@ class Worker:
             random.Random(number),
             answer=self._answer,
             sign=lambda _: b"",
+            explain=keep_error,
+            set_contact=ignore,
         )
 
     def _connect(self, address: str) -> grpc.aio.Channel:

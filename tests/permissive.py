@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 from swarmnet.manager.dispatcher.uplink import Link
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
@@ -32,6 +33,30 @@ def ignore(*_):
 
 async def skip(*_):
     pass
+
+
+async def keep_error(address, error):
+    return error
+
+
+def reject_voucher(node_id, voucher):
+    return False
+
+
+class NoProbes:
+    """A prober that sends nothing, and finds no fault."""
+
+    greetings = SimpleNamespace(heard={})
+    applied = ignore
+
+    def adjust(self, desired, *_):
+        return desired
+
+    def opening_peers(self):
+        return frozenset()
+
+    def dead_peers(self, *, encrypted):
+        return frozenset()
 
 
 class SoundUplink:

@@ -14,6 +14,7 @@ import dns.message
 import dns.name
 from tests.attack.row import Shot
 from tests.attack.testbed import HOSTILE_SLOT, LEGIT, A, Testbed
+from tests.permissive import ignore
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
@@ -38,7 +39,13 @@ def look_up(testbed: Testbed, count: int, *, knows_subnet: bool = True) -> Itera
     for each in servers:
         stack.enter_context(each).bind((address, 53))
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    resolvers = Resolvers(worker.datapath.run_in_sandbox, HostFiles(folder / "none"), folder / "views")
+    resolvers = Resolvers(
+        worker.datapath.run_in_sandbox,
+        HostFiles(folder / "none"),
+        folder / "views",
+        admit=ignore,
+        capture=ignore,
+    )
     stack.callback(lambda: worker.run(resolvers.close()))
     zone = Zone("a", (f"10.0.{A.number}.0/24",) if knows_subnet else ())
     view = View("me", (), (zone,), resolvers=(address,))

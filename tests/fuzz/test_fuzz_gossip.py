@@ -15,6 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.fuzz.rounds import rounds
+from tests.permissive import reject_voucher
 from tests.sim.cluster import MANAGERS_KEY, NETWORK, Cluster, scope_epochs, shared_cipher, signed
 
 from swarmnet.api.v1 import gossip_pb2 as pb
@@ -23,6 +24,7 @@ from swarmnet.core.network.gossip import messages, sync
 from swarmnet.core.network.gossip.limits import MAX_DATAGRAM_BYTES
 from swarmnet.core.network.gossip.members import State
 from swarmnet.core.network.gossip.messages import DELTA, Ping, PingRequest, frame
+from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer, receiver
 from swarmnet.core.network.gossip.signatures import Verifier
 from swarmnet.core.network.gossip.wire_ids import Malformed
@@ -100,7 +102,7 @@ class Target:
 
     def insider(self, name: str = "n002") -> Sealer:
         """Return the sealer of a malicious worker, which has all keys and can impersonate any node."""
-        bad = Sealer(name, self.boots[name], pair_key=None)
+        bad = Sealer(name, self.boots[name], pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
         bad._counter = 1 << 40
         for scope in (GOSSIP_SCOPE, NETWORK):
             bad.set_epochs(scope_epochs(scope, 1))

@@ -162,7 +162,7 @@ class Host:
     def new_datapath(self) -> Datapath:
         root = self.lab.directory / self.name
         with self.lab.namespaces.entered(self.name):
-            return Datapath(root / "run", root / "state", offload=self.lab.offload)
+            return Datapath(root / "run", root / "state", offload=self.lab.offload, egress_subnets=())
 
     def start(self) -> Host:
         self.capability = self.run(self.datapath.start())

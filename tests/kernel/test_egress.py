@@ -247,7 +247,7 @@ def restart(host: Host, egress_subnet: str, monkeypatch: pytest.MonkeyPatch) -> 
     """Restart the host's data path as if the worker had been given this --egress-subnet."""
     directory = host.lab.directory / host.name
     with host.lab.namespaces.entered(host.name):
-        configured = Datapath(directory / "run", directory / "state", [egress_subnet])
+        configured = Datapath(directory / "run", directory / "state", [egress_subnet], offload=False)
     monkeypatch.setattr(host, "new_datapath", lambda: configured)
     host.restart()
 

@@ -18,6 +18,7 @@ from tests.kernel.hosts import Lab, silent, task_id
 from tests.kernel.test_egress import run
 from tests.kernel.test_egress_gate import FLUSH_ALL, listening
 from tests.kernel.test_published_ports import add_ipv6, publishing, reached_from, serving
+from tests.permissive import ignore
 from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.test_resolver import respond
 
@@ -139,7 +140,9 @@ def test_a_dns_answer_allows_its_address(scene: Scene, lab: Lab, asked: str) -> 
     scene.apply("*.corp.test:80/udp")
     worker, files = scene.worker, HostFiles(lab.directory / "none", lab.directory / "none")
     datapath = worker.datapath
-    resolvers = Resolvers(datapath.run_in_sandbox, files, lab.directory / "names", datapath.admit_resolved)
+    resolvers = Resolvers(
+        datapath.run_in_sandbox, files, lab.directory / "names", datapath.admit_resolved, capture=ignore
+    )
     worker.run(resolvers.serve({scene.id: View("me", (), (), resolvers=(FAR,), search=("corp.test",))}))
     try:
         assert not scene.passes(FAR)

@@ -15,6 +15,7 @@ from tests.kernel.hosts import silent, task_id, task_ip
 from tests.kernel.test_egress import run
 from tests.kernel.test_egress_gate import listening
 from tests.kernel.test_published_ports import add_ipv6, publishing, task_ipv6
+from tests.permissive import ignore
 from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.test_resolver import outcome_of, respond
 
@@ -48,6 +49,7 @@ class Scene:
             HostFiles(lab.directory / "none"),
             lab.directory / "names",
             lambda _, name, __: self.admitted.append(name),
+            capture=ignore,
         )
         stack.callback(lambda: self.one.run(self.resolvers.close()))
         self.far = stack.enter_context(listening(self.outside, self.outside.address, 53))

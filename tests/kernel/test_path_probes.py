@@ -56,6 +56,7 @@ class Worker:
             wake=lambda: setattr(self, "woken", True),
             report=self.reports.append,
             notify=self.notices.extend,
+            behind_nat=False,
         )
         self.apply()
 

@@ -19,6 +19,7 @@ import dns.query
 import pytest
 from dns.rcode import NXDOMAIN
 from tests.kernel.hosts import Lab
+from tests.permissive import ignore
 from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.test_resolver import outcome_of, respond
 from tests.waiting import eventually
@@ -51,12 +52,13 @@ class Scene:
         self.namespaces.create("container")
         self.shell("container", "ip link set lo up")
         self.serve("w1", ("127.0.0.1", 53), {"public.test.": PUBLIC})
-        tables = stack.enter_context(closing(NamespaceTables(self.namespaces)))
+        tables = stack.enter_context(closing(NamespaceTables(self.namespaces, on_repair=ignore)))
         self.resolvers = Resolvers(
             self._inside,
             HostFiles(lab.directory / "none"),
             lab.directory / "names",
             capture=lambda name, captured: runtime_dns.set_capture(tables.of(name), captured),
+            admit=ignore,
         )
         stack.callback(lambda: self.host.run(self.resolvers.close()))
 

@@ -38,7 +38,7 @@ def main() -> None:
 async def _apply_and_pause(out: int, root: Path, step: Step) -> None:
     libc.die_with_parent()
     _reply(out, {"pid": os.getpid()})
-    datapath = Datapath(root / "run", root / "state")
+    datapath = Datapath(root / "run", root / "state", egress_subnets=(), offload=False)
     await datapath.start()
     report = await datapath.apply(step.desired("w1"))
     problems = [each.error for each in report.networks.values() if each.error] + list(

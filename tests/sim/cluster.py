@@ -206,6 +206,7 @@ class Cluster:
             derive=shared_cipher,
             verifier=shared_verifier,
             pair_key=None if name in self._unpaired else pair_key(name),
+            meta=b"",
         )
         self.nodes.pop(name, None)
         seeds = [(other, self.nodes[other].address) for other in self._seed_names()]

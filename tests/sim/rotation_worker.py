@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from hashlib import sha256
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.epoch_pair_keys import pair_keys_in
+from tests.permissive import NoProbes, ignore, reject_voucher, skip
 from tests.sim.fake_kernel import FakeKernel
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -17,6 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.gossip.members import Rumor
+from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -68,7 +71,7 @@ class SimDatapath(Datapath):
     """A data path that runs on the calling task instead of its own thread."""
 
     def __init__(self, kernel: FakeKernel, folder: Path) -> None:
-        super().__init__(folder / "run", folder / "state")
+        super().__init__(folder / "run", folder / "state", (), offload=False)
         self._thread.shutdown()
         writer = self._writer
         writer.ledger = writer._open_ledger()
@@ -91,7 +94,7 @@ class SimGossip:
     """A gossip stub that only tracks keys and sends nothing."""
 
     def __init__(self, node_id: str, boot: int) -> None:
-        self.sealer = Sealer(node_id, boot, pair_key=None)
+        self.sealer = Sealer(node_id, boot, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
 
     def set_pair_keys(self, voucher: bytes, others: Mapping[str, bytes]) -> None:
         pass
@@ -224,13 +227,24 @@ class SimWorker:
             switched_file=self._folder / "switched-networks.json",
             notify=lambda _: None,
             on_key_dropped=lambda: None,
+            encap=False,
+            serve_dns=skip,
+            check_fit=ignore,
+            prober=NoProbes(),
+            report_tunnels=ignore,
         )
         self.agent = Agent(
             network,
             TaskReconciler(
                 self.tasks,
                 lambda: None,
-                Restarter(HistoryFiles(None), lambda _: asyncio.sleep(0, ""), lambda: None),
+                Restarter(
+                    HistoryFiles(None),
+                    lambda _: asyncio.sleep(0, ""),
+                    lambda: None,
+                    ping=skip,
+                    state_since=lambda _: math.inf,
+                ),
             ),
             self._on_report,
         )

@@ -12,6 +12,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
+from tests.permissive import reject_voucher
 from tests.sim.cluster import NETWORK, Cluster, scope_epochs, signed
 
 from swarmnet.api.v1 import gossip_pb2 as pb
@@ -20,6 +21,7 @@ from swarmnet.core.network.gossip import messages
 from swarmnet.core.network.gossip.limits import MAX_ENTRIES_PER_OWNER, MAX_JUMP, MAX_MEMBERS
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.outbox import MemberDown
+from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer, receiver
 from swarmnet.core.network.gossip.table import Delta, Entry
 from swarmnet.core.network.gossip.wire_ids import handle_number
@@ -48,7 +50,9 @@ class Attacker:
 
     def sealer(self, name: str) -> Sealer:
         if name not in self._sealers:
-            made = self._sealers[name] = Sealer(name, self.member(name).boot, pair_key=None)
+            made = self._sealers[name] = Sealer(
+                name, self.member(name).boot, pair_key=None, derive=gossip_cipher, vouched=reject_voucher
+            )
             made._counter = 100_000  # above what that node has used itself
             for scope in (GOSSIP_SCOPE, NETWORK):
                 made.set_epochs(scope_epochs(scope, 1))

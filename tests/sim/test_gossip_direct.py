@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from tests.permissive import reject_voucher
 from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_epochs, signed
 
 from swarmnet.core.network.gossip import messages, signatures
 from swarmnet.core.network.gossip.limits import MAX_OWN_DELTAS, MAX_REPAIR_VERIFICATIONS
+from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer, receiver
 from swarmnet.core.network.gossip.table import Delta, Entry
 from swarmnet.core.network.gossip.wire_ids import scope_tag
@@ -115,7 +117,7 @@ def test_joining_node_gets_a_table_with_more_deferred_checks_than_one_reply_allo
 
 @pytest.mark.parametrize(("has_pair_keys", "nonces"), [(True, 1), (False, 3)])
 def test_receivers_share_a_nonce_only_if_their_keys_differ(has_pair_keys: bool, nonces: int) -> None:
-    sealer = Sealer("me", 1, pair_key=pair_key("me"))
+    sealer = Sealer("me", 1, pair_key=pair_key("me"), derive=gossip_cipher, vouched=reject_voucher)
     sealer.set_epochs(paired_epochs(1) if has_pair_keys else scope_epochs(GOSSIP_SCOPE, 1))
     for name in "abc":
         sealer.add_member(name, 1, pair_key(name).public)

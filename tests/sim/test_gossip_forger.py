@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from cryptography.exceptions import InvalidTag
+from tests.permissive import reject_voucher
 from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_epochs, voucher
 
 from swarmnet.core.network.endpoints import verify_claim
@@ -18,6 +19,7 @@ from swarmnet.core.network.gossip import messages, signatures
 from swarmnet.core.network.gossip.limits import MAX_INVALID_RUMORS
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.messages import DELTA, FRAME_HEAD_BYTES, Ack, Ping, frame
+from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Kind, Sealer, receiver
 from swarmnet.core.network.gossip.signatures import delta_statement, statement
 from swarmnet.core.network.gossip.sync import cluster_body, network_body
@@ -44,7 +46,9 @@ class Forger:
 
     def sealer(self, name: str, key: PairKey | None) -> Sealer:
         """Return a sealer for the named node, with the network's keys and `key` as its pair key."""
-        made = Sealer(name, self.member(name).boot, pair_key=key)
+        made = Sealer(
+            name, self.member(name).boot, pair_key=key, derive=gossip_cipher, vouched=reject_voucher
+        )
         made._counter = 100_000
         made.voucher = voucher("n002")
         made.set_epochs(scope_epochs(GOSSIP_SCOPE, 1) if key is None else paired_epochs(1))
@@ -321,7 +325,9 @@ def test_third_member_cannot_decrypt_paired_messages() -> None:
     assert captured
     boot, secret = forger.member("n000").boot, forger.cluster.gossip.live[0].secret
     for payload in captured:
-        pairing = Sealer("n000", boot, pair_key=pair_key("n002")).pairing
+        pairing = Sealer(
+            "n000", boot, pair_key=pair_key("n002"), derive=gossip_cipher, vouched=reject_voucher
+        ).pairing
         pairing.set_peer_key("n001", pair_key("n001").public)
         cipher = pairing.inbound(payload[0] >> 4, secret, "n001")
         with pytest.raises(InvalidTag):

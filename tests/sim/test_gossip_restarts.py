@@ -22,7 +22,7 @@ class Observer:
         self.cluster = Cluster(seed, 3, gossip=paired_epochs(1))
         self.cluster.on_event = self._on_event
         self.peers = self.cluster.peers
-        self.remote = RemoteEndpoints()
+        self.remote = RemoteEndpoints(saved=(), versions=None)
         self.answers: list[set[str]] = [set()]
         assert self.cluster.converges(5.0)
         self.cluster.run(2.0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
+from tests.permissive import NoProbes, ignore, skip
 from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import WORKER
 from tests.waiting import until
@@ -243,13 +245,23 @@ class Bench:
             switched_file=memory.with_suffix(".switched-networks.json"),
             pair_keys_dir=memory.with_suffix(".pair-keys"),
             pair_key=None,
+            encap=False,
+            check_fit=ignore,
+            prober=NoProbes(),
+            report_tunnels=ignore,
         )
         self.agent = Agent(
             self.network,
             TaskReconciler(
                 self.tasks,
                 lambda: None,
-                Restarter(HistoryFiles(None), lambda _: asyncio.sleep(0, ""), lambda: None),
+                Restarter(
+                    HistoryFiles(None),
+                    lambda _: asyncio.sleep(0, ""),
+                    lambda: None,
+                    ping=skip,
+                    state_since=lambda _: math.inf,
+                ),
             ),
             lambda statuses, keys: self.reports.put_nowait((dict(statuses), keys)),
         )

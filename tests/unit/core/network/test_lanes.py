@@ -23,7 +23,12 @@ class End:
 
     def _new_path(self):
         path = Path(
-            encrypted=True, may_fall_back=False, ipv6=False, seed=self.rng.getrandbits(16), offer=self.offer
+            encrypted=True,
+            may_fall_back=False,
+            ipv6=False,
+            seed=self.rng.getrandbits(16),
+            offer=self.offer,
+            behind_nat=False,
         )
         path.lanes.resize(8)
         return path
@@ -152,7 +157,7 @@ def test_only_a_host_behind_nat_leaves_the_port_of_a_silent_peer(seed, behind_na
     """A restarted worker gossips long before it probes, and meanwhile its kernel carries traffic."""
     pair = Pair(seed)
     pair.a.path = path = Path(
-        encrypted=True, may_fall_back=False, ipv6=False, seed=seed, behind_nat=behind_nat
+        encrypted=True, may_fall_back=False, ipv6=False, seed=seed, behind_nat=behind_nat, offer=Offer.READY
     )
     pair.a.open_ports = {61000}
     path.port.see(61000)

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from swarmnet.core.network.datapath.desired import Fallback
+from swarmnet.core.network.paths.lanes import Offer
 from swarmnet.core.network.paths.path import TICK_S, Delivery, Path
 from swarmnet.core.network.paths.probe import PAYLOAD_BYTES, TAG_BYTES, decode, encode
 
@@ -17,7 +18,8 @@ class End:
     """A worker, and the underlay in the direction away from it."""
 
     def __init__(self, rng, **options):
-        self.options = {"encrypted": True, "may_fall_back": True, "ipv6": False} | options
+        self.options = {"encrypted": True, "may_fall_back": True, "ipv6": False}
+        self.options |= {"offer": Offer.READY, "behind_nat": False} | options
         self.path = Path(**self.options, seed=rng.getrandbits(16))
         self.interface = self.carries = 9001
         self.drops, self.inbox, self.running = set(), [], True

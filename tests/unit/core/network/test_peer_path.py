@@ -2,6 +2,7 @@
 
 import pytest
 
+from swarmnet.core.network.paths.lanes import Offer
 from swarmnet.core.network.paths.path import BLOCKED_TICKS, Path
 from swarmnet.core.network.paths.peer import PeerPath, Presence
 
@@ -9,7 +10,7 @@ RUNNING, RESTARTED, ABSENT, UNREACHABLE, CUT_OFF = Presence
 
 
 def new_path():
-    return Path(encrypted=False, may_fall_back=False, ipv6=False, seed=1)
+    return Path(encrypted=False, may_fall_back=False, ipv6=False, seed=1, offer=Offer.READY, behind_nat=False)
 
 
 def run(record, ticks, boot, *, is_down=False):

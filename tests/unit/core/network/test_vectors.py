@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from tests.permissive import reject_voucher
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.api.v1 import store_pb2 as store
@@ -22,6 +23,7 @@ from swarmnet.core.network import endpoints
 from swarmnet.core.network.gossip import seal
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.messages import split_signature, with_signature
+from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer
 from swarmnet.core.network.gossip.signatures import Verifier, delta_statement, statement
 from swarmnet.core.network.gossip.wire_ids import scope_tag
@@ -129,14 +131,16 @@ def test_packet_from_a_real_kernel_decrypts_with_a_derived_key(v: dict[str, Any]
 @each("gossip datagram")
 def test_gossip_datagrams(v: dict[str, Any]) -> None:
     held = epochs(v["scope"], [Epoch(epoch_of(v), Role.CURRENT)])
-    sender = Sealer(v["sender"], int(v["boot"], 16), pair_key=None)
+    sender = Sealer(
+        v["sender"], int(v["boot"], 16), pair_key=None, derive=gossip_cipher, vouched=reject_voucher
+    )
     sender.set_epochs(held)
     sender._counter = v["counter"] - 1
     assert scope_tag(v["scope"]).hex() == v["scope_tag"]
     boot = int(v["receiver_boot"], 16)
     sealed = sender.seal(v["scope"], bytes.fromhex(v["body"]), seal.receiver(v["receiver"], boot))
     assert sealed.hex() == v["message"]
-    receiver = Sealer(v["receiver"], boot, pair_key=None)
+    receiver = Sealer(v["receiver"], boot, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
     receiver.set_epochs(held)
     receiver.add_member(v["sender"], int(v["boot"], 16))
     opened = receiver.open(bytes.fromhex(v["message"]))
@@ -178,7 +182,10 @@ def test_gossip_datagrams_of_pairs(v: dict[str, Any]) -> None:
         for name, end in ((v["sender"], "source"), (v["receiver"], "destination"))
     }
     boots = {v["sender"]: int(v["boot"], 16), v["receiver"]: int(v["receiver_boot"], 16)}
-    sealers = {name: Sealer(name, boots[name], pair_key=key) for name, key in ends.items()}
+    sealers = {
+        name: Sealer(name, boots[name], pair_key=key, derive=gossip_cipher, vouched=reject_voucher)
+        for name, key in ends.items()
+    }
     for sealer in sealers.values():
         for scope in {GOSSIP_SCOPE, v["scope"]}:
             held = derivation.EpochSecret(scope, v["epoch"], secret(v, "secret"), derivation.Derivation.PAIRS)

@@ -44,6 +44,7 @@ class Worker:
             wake=Mock(),
             report=self.reports.append,
             notify=Mock(),
+            behind_nat=False,
         )
 
     async def run(self, seconds, peer=State.ALIVE, probed=("w2",), desired=DESIRED):

@@ -92,7 +92,7 @@ def test_local_endpoints_are_preferred_only_while_they_serve() -> None:
 
 
 def test_remote_endpoint_yields_to_a_newer_local_one() -> None:
-    old, peers, remote = endpoint(WEB, 10), frozenset("a"), RemoteEndpoints()
+    old, peers, remote = endpoint(WEB, 10), frozenset("a"), RemoteEndpoints(saved=(), versions=None)
     assert remote.update(NET, (old,), peers, peers, 1) == (old,)
     assert remote.update(NET, (old,), peers, peers, 2, local=[replace(old, node_id="me", number=1)]) == ()
 

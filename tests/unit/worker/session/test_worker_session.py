@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import grpc.aio
 import pytest
 from tests.e2e.manager_process import eventually
+from tests.permissive import keep_error
 from tests.ports import free_port, silent_address
 from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import StandIn, Stream, assignment, running
@@ -43,7 +44,7 @@ from swarmnet.host.aio import reachability
 from swarmnet.host.node.channel import node_channel
 from swarmnet.worker.session import stream as session_module
 from swarmnet.worker.session.addresses import MAX_EARLIER, KnownManagers
-from swarmnet.worker.session.stream import ANSWER_TIMEOUT_S, Session, keep_error
+from swarmnet.worker.session.stream import ANSWER_TIMEOUT_S, Session
 
 BOOT_KEY = PairKey(SecretBytes(bytes(range(32))))
 RUNNING = dispatcher.TaskStatus(task_id="t1", state=types.TASK_STATE_RUNNING)

@@ -66,11 +66,6 @@ _PROGRESS_S: Final = 1.0
 _MAX_NOTICES: Final = 64
 
 
-async def keep_error(address: str, error: Unavailable) -> SwarmnetError:
-    del address
-    return error
-
-
 class Session:
     """Keeps one dispatcher stream open to any manager.
 
@@ -88,9 +83,9 @@ class Session:
         rng: random.Random,
         *,
         answer: Answering,
-        explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]] = keep_error,
+        explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]],
         sign: Callable[[bytes], bytes],
-        set_contact: Callable[[Contact], None] = lambda contact: None,
+        set_contact: Callable[[Contact], None],
     ) -> None:
         self._set_contact = set_contact
         self._managers = managers

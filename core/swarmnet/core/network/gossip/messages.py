@@ -79,7 +79,7 @@ class Ping(ProbeMessage):
     the network whose short tag is `network`. 0 means none.
     """
 
-    def __init__(self, sequence: int, members: int = 0, network: int = 0, table: int = 0) -> None:
+    def __init__(self, sequence: int, members: int, network: int = 0, table: int = 0) -> None:
         self.sequence = sequence
         self.members = members
         self.network = network

@@ -69,7 +69,7 @@ class Gossip:
         boot: int,
         started_ms: int,
         randomness: Randomness,
-        meta: bytes = b"",
+        meta: bytes,
         timing: Timing | None = None,
         derive: Derive = gossip_cipher,
         verifier: Verifier | None = None,

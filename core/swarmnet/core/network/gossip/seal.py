@@ -30,7 +30,6 @@ from swarmnet.core.network.gossip.pairing import (
     Derive,
     Pairing,
     Unpaired,
-    gossip_cipher,
 )
 from swarmnet.core.network.gossip.wire_ids import (
     HANDLE_BYTES,
@@ -108,10 +107,6 @@ def receiver(node_id: str, boot: int) -> bytes:
     return handle(node_id) + boot.to_bytes(4, "big")
 
 
-def _reject_voucher(_node_id: str, _voucher: bytes) -> bool:
-    return False
-
-
 class Sealer:
     """Encrypts and decrypts one node's gossip messages in all scopes.
 
@@ -124,10 +119,10 @@ class Sealer:
         self,
         node_id: str,
         boot: int,
-        derive: Derive = gossip_cipher,
+        derive: Derive,
         *,
         pair_key: PairKey | None,
-        vouched: Callable[[str, bytes], bool] = _reject_voucher,
+        vouched: Callable[[str, bytes], bool],
     ) -> None:
         self._node_id = node_id
         self._handle = handle(node_id)

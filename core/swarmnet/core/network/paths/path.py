@@ -82,8 +82,8 @@ class Path:
         may_fall_back: bool,
         ipv6: bool,
         seed: int,
-        offer: Offer = Offer.READY,
-        behind_nat: bool = False,
+        offer: Offer,
+        behind_nat: bool,
     ) -> None:
         self.lanes, self.port = Lanes(offer), NatPort(behind_nat=behind_nat)
         self.fallback = Fallback.NONE

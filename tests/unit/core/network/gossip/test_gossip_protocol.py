@@ -23,7 +23,9 @@ CHALLENGE = bytes(range(16))
 
 
 def node(name: str, boot: int = 1) -> Gossip:
-    made = Gossip(name, address(name), boot=boot, started_ms=1000, randomness=Random(1), pair_key=None)
+    made = Gossip(
+        name, address(name), boot=boot, started_ms=1000, randomness=Random(1), pair_key=None, meta=b""
+    )
     made.set_epochs(scope_epochs(GOSSIP_SCOPE, 1))
     made.set_endpoint_key(public_key(MANAGERS_KEY))
     return made
@@ -246,7 +248,9 @@ def test_smaller_path_mtu_shrinks_all_datagrams(cluster: Cluster) -> None:
 
 
 def test_nothing_is_sent_without_keys() -> None:
-    keyless = Gossip("a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1), pair_key=None)
+    keyless = Gossip(
+        "a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1), pair_key=None, meta=b""
+    )
     keyless.start(0.0)
     keyless.join([("b", "10.9.0.98:7946")])
     keyless.publish(NETWORK, [signed("a", "10.0.1.3")], 0.0)
@@ -257,7 +261,7 @@ def test_nothing_is_sent_without_keys() -> None:
 
 
 def test_seeds_are_contacted_as_soon_as_the_key_arrives() -> None:
-    late = Gossip("a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1), pair_key=None)
+    late = Gossip("a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1), pair_key=None, meta=b"")
     late.join([("b", "10.9.0.98:7946")])
     late.set_epochs(scope_epochs(GOSSIP_SCOPE, 1))
     assert [request.address for request in late.take().syncs] == ["10.9.0.98:7946"]

@@ -4,6 +4,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.permissive import reject_voucher
 from tests.sim.cluster import pair_key, paired_epochs, scope_epochs, shared_verifier, voucher
 
 from swarmnet.core.network.gossip.limits import MAX_BOOTS, MAX_CHANNELS
@@ -22,7 +23,7 @@ CHALLENGE = bytes(16)
 
 def sealer(node_id: str, boot: int = 1, keys: Epochs | None = None) -> Sealer:
     """Return a sealer that knows the members a, b and c with boot id 1."""
-    made = Sealer(node_id, boot, pair_key=None)
+    made = Sealer(node_id, boot, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
     made.set_epochs(keys or scope_epochs(SCOPE, 1))
     for other in "abc":
         made.add_member(other, 1)
@@ -145,7 +146,7 @@ def test_rotation_derives_each_cipher_once() -> None:
         derived.append((secret.epoch, sender))
         return gossip_cipher(secret, sender)
 
-    node, peer = Sealer("b", 1, derive, pair_key=None), sealer("a")
+    node, peer = Sealer("b", 1, derive, pair_key=None, vouched=reject_voucher), sealer("a")
     node.add_member("a", 1)
     for live, current in (((1,), 1), ((1, 2), 1), ((1, 2), 2), ((2,), 2)):
         for each in (node, peer):
@@ -166,7 +167,10 @@ def test_another_secret_behind_the_same_epoch_byte_replaces_the_ciphers(number: 
 
 def test_cached_common_ciphers_of_a_network_end_when_gossip_is_paired() -> None:
     keys = {name: PairKey(SecretBytes(name.encode() * 32)) for name in "ab"}
-    node, unpaired = Sealer("b", 1, pair_key=keys["b"]), sealer("a")
+    node, unpaired = (
+        Sealer("b", 1, pair_key=keys["b"], derive=gossip_cipher, vouched=reject_voucher),
+        sealer("a"),
+    )
     node.add_member("a", 1, keys["a"].public)
     node.set_epochs(scope_epochs(SCOPE, 1))
     for each in (node, unpaired):
@@ -196,7 +200,7 @@ def test_without_a_current_epoch_nothing_is_sealed() -> None:
 
 def test_request_is_bound_to_listener_and_challenge() -> None:
     request = sealer("a").seal_request(SCOPE, b"ask", "b", CHALLENGE)
-    opened = Sealer("b", 7, pair_key=None)
+    opened = Sealer("b", 7, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
     opened.set_epochs(scope_epochs(SCOPE, 1))
     assert opened.open_request(request, CHALLENGE).body == b"ask"  # even from an unknown member
     for node, challenge in (("b", b"other challenge."), ("c", CHALLENGE)):
@@ -278,7 +282,13 @@ every_kind = pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.name.lo
 
 def paired(node_id, boot=1, *, keys_of=""):
     """Return a sealer like `sealer` does, but with the pair key and voucher of `keys_of`, or its own."""
-    made = Sealer(node_id, boot, pair_key=pair_key(keys_of or node_id), vouched=shared_verifier.vouched)
+    made = Sealer(
+        node_id,
+        boot,
+        pair_key=pair_key(keys_of or node_id),
+        vouched=shared_verifier.vouched,
+        derive=gossip_cipher,
+    )
     made.voucher = voucher(keys_of or node_id)
     made.set_epochs(paired_epochs(1))
     for other in "abc":

@@ -3,9 +3,11 @@
 from unittest.mock import Mock
 
 import pytest
+from tests.permissive import reject_voucher
 from tests.sim.cluster import pair_key, paired_epochs, scope_epochs, shared_verifier, voucher
 
 from swarmnet.core.network.gossip import pairing, seal
+from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Refusal, Refused, Sealer, receiver
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.replay import WINDOW
@@ -15,7 +17,8 @@ TO_A, TO_B, TO_C = (receiver(each, 1) for each in "abc")
 
 
 def node(name, knows="abc", epochs=None, **options):
-    made = Sealer(name, 1, **{"pair_key": pair_key(name), "vouched": shared_verifier.vouched, **options})
+    usual = {"derive": gossip_cipher, "pair_key": pair_key(name), "vouched": shared_verifier.vouched}
+    made = Sealer(name, 1, **usual | options)
     made.voucher = voucher(name)
     made.set_epochs(epochs or paired_epochs(1))
     for each in knows:
@@ -130,13 +133,13 @@ def test_request_introduces_its_sender_for_the_reply(common):
 
 
 def test_request_may_name_a_sender_of_64_characters():
-    sender = Sealer("a" * 64, 1, pair_key=None)
+    sender = Sealer("a" * 64, 1, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
     sender.set_epochs(scope_epochs(SCOPE, 1))
     assert unpaired("b").open_request(request(sender), CHALLENGE).sender == "a" * 64
 
 
 def test_paired_sync_needs_a_voucher_and_a_way_to_verify_it():
-    b = Sealer("b", 1, pair_key=pair_key("b"))
+    b = Sealer("b", 1, pair_key=pair_key("b"), derive=gossip_cipher, vouched=reject_voucher)
     b.set_epochs(paired_epochs(1))
     b.add_member("a", 1, pair_key("a").public)
     assert refusal(b.seal_request, SCOPE, b"", "a", CHALLENGE) is Refusal.UNVOUCHED

@@ -8,6 +8,7 @@ import pytest
 from swarmnet.core.network import endpoints
 from swarmnet.core.network.gossip import signatures
 from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer
 from swarmnet.core.network.gossip.signatures import Statements, Verifier
 from swarmnet.core.network.keys.derivation import Derivation, EpochSecret
@@ -31,7 +32,7 @@ def verifier():
 
 def member(name, *known, has_key=True, has_voucher=True, derivation=Derivation.PAIRS):
     key, checks = KEYS[name] if has_key else None, verifier()
-    sealer = Sealer(name, 1, pair_key=key, vouched=checks.vouched)
+    sealer = Sealer(name, 1, pair_key=key, vouched=checks.vouched, derive=gossip_cipher)
     sealer.set_epochs(
         Epochs("gossip", (Epoch(EpochSecret("gossip", 1, MANAGERS, derivation), Role.CURRENT),))
     )

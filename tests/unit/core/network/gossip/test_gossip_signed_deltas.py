@@ -62,6 +62,7 @@ class Trio:
             started_ms=started_ms,
             randomness=Random(1),
             pair_key=key,
+            meta=b"",
         )
         core.set_endpoint_key(public_key(self.key))
         self.vouch(name)

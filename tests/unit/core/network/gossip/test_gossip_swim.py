@@ -35,7 +35,7 @@ class Harness:
             probe_tcp=lambda member: self.tcp_probes.append(member.node_id),
             on_event=self.events.append,
             on_member=lambda rumor: self.updated.append((rumor.node_id, rumor.boot)),
-            ping=lambda target, sequence: Ping(sequence),
+            ping=lambda target, sequence: Ping(sequence, members=0),
             sign=lambda rumor: rumor,
         )
         rumors = Broadcast(Timing(), Pace(Timing(), Random(1)))
@@ -262,7 +262,7 @@ def test_missed_refutation_is_repeated_with_the_ack() -> None:
     harness.receive_rumor("me", State.SUSPECT)
     harness.swim.rumors.clear()
     harness.receive_rumor("me", State.SUSPECT)
-    harness.swim.on_ping(harness.member("a"), Ping(1))
+    harness.swim.on_ping(harness.member("a"), Ping(1, members=0))
     assert harness.swim.me.incarnation == 1001
     assert [each.incarnation for each in harness.sent[-1][2]] == [1001]
 
@@ -320,7 +320,7 @@ def test_digest_depends_on_reachable_members_and_incarnations() -> None:
 
 def test_ack_goes_to_the_senders_known_address() -> None:
     harness = Harness("a")
-    harness.swim.on_ping(harness.member("a"), Ping(7))
+    harness.swim.on_ping(harness.member("a"), Ping(7, members=0))
     assert harness.sent == [(address("a"), Ack(7, harness.swim.digest), [])]
 
 
@@ -345,7 +345,7 @@ def test_relayed_pings_are_bounded() -> None:
 def test_node_that_left_stops_answering_pings() -> None:
     harness = Harness("a")
     harness.swim.leave(0.0)
-    harness.swim.on_ping(harness.member("a"), Ping(7))
+    harness.swim.on_ping(harness.member("a"), Ping(7, members=0))
     harness.receive_rumor("me", State.SUSPECT)
     assert harness.sent == []
     assert harness.swim.me.state is State.LEFT

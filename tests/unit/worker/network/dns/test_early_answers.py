@@ -36,7 +36,7 @@ async def resolve():
     files = host_config.HostFiles(Path("none"), Path("hosts"))
     admit = lambda _, name, __: print("admitted", name)
     sockets = query_sockets.QuerySockets(None).sockets
-    await resolver.Resolvers(sockets, files, Path("names.json"), admit).resume()
+    await resolver.Resolvers(sockets, files, Path("names.json"), admit, lambda *_: None).resume()
     input()
 
 sys.meta_path.insert(0, Gate())

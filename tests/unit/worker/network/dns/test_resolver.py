@@ -20,6 +20,7 @@ import dns.query
 import dns.rcode
 import dns.rrset
 import pytest
+from tests.permissive import ignore
 from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.samples import put_service, web_zone
 
@@ -97,7 +98,7 @@ class Host:
 
     def process(self) -> Resolvers:
         files = HostFiles(self.folder / "resolv.conf", self.folder / "hosts")
-        return Resolvers(self._inside, files, self.folder / "names.json")
+        return Resolvers(self._inside, files, self.folder / "names.json", admit=ignore, capture=ignore)
 
     async def restart(self) -> None:
         await self.resolvers.close()

@@ -58,6 +58,7 @@ def worker(name: str, assignment: dispatcher.Assignment) -> Gossip:
         started_ms=1,
         randomness=Random(1),
         pair_key=KEYS[name],
+        meta=b"",
     )
     core.start(0.0)
     core.set_endpoint_key(assignment.endpoint_public_key)

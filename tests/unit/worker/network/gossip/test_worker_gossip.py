@@ -113,7 +113,7 @@ async def test_health_reports_each_members_version(trio: Trio, tmp_path: Path) -
 
 
 async def test_installed_reports_the_held_epochs() -> None:
-    node = Gossip("a", "127.0.0.1:0", "127.0.0.1:7946", lambda _: None, pair_key=None)
+    node = Gossip("a", "127.0.0.1:0", "127.0.0.1:7946", lambda _: None, pair_key=None, meta=b"")
     node.set_epochs(scope_epochs(NETWORK, 4, 5, current=4))
     assert node.installed(NETWORK) == ((4, 5), 4)
     node.forget(NETWORK)
@@ -203,7 +203,7 @@ async def test_accept_backs_off_without_file_descriptors(trio: Trio, monkeypatch
 
 
 async def test_address_in_use_error_names_the_address_and_flag(trio: Trio) -> None:
-    other = Gossip("d", trio.addresses["a"], trio.addresses["a"], lambda _: None, pair_key=None)
+    other = Gossip("d", trio.addresses["a"], trio.addresses["a"], lambda _: None, pair_key=None, meta=b"")
     with pytest.raises(FailedPrecondition, match=trio.addresses["a"]) as refused:
         await other.start()
     assert "--gossip-addr" in refused.value.hint

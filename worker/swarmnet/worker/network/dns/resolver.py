@@ -66,8 +66,8 @@ class Resolvers:
         open_sockets: OpenSockets,
         files: HostFiles,
         views_file: Path,
-        admit: Admit = lambda *_: None,
-        capture: Capture = lambda *_: None,
+        admit: Admit,
+        capture: Capture,
     ) -> None:
         self._admit, self._capture = admit, capture
         self._open_sockets, self._files, self._path = open_sockets, files, views_file

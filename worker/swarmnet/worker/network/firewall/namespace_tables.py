@@ -255,9 +255,7 @@ class Ruleset:
 class NamespaceTables:
     """The rulesets of named namespaces. `on_repair` gets a namespace's name and what was done there."""
 
-    def __init__(
-        self, namespaces: Namespaces, on_repair: Callable[[str, str], None] = lambda *_: None
-    ) -> None:
+    def __init__(self, namespaces: Namespaces, on_repair: Callable[[str, str], None]) -> None:
         self._namespaces, self._on_repair = namespaces, on_repair
         self._rulesets: dict[str, Ruleset] = {}
         self._declared: dict[str, Sequence[FixedTable]] = {}

@@ -54,7 +54,7 @@ class Gossip:
         bind: str,
         advertise: str,
         changed: Callable[[str], None],
-        meta: bytes = b"",
+        meta: bytes,
         *,
         pair_key: PairKey | None,
     ) -> None:

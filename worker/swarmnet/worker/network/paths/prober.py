@@ -75,7 +75,7 @@ class Prober:
         *,
         may_fall_back: bool,
         gossip_port: int,
-        behind_nat: bool = False,
+        behind_nat: bool,
         wake: Callable[[], None],
         report: Callable[[list[types.NodeCondition]], None],
         notify: Callable[[Iterable[NodeNotice]], None],

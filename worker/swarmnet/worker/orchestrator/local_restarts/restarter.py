@@ -8,7 +8,6 @@ of its restarts. `states.decide` chooses; this module gathers its inputs and kee
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping
@@ -85,8 +84,8 @@ class Restarter:
         histories: HistoryFiles,
         find_shared: Callable[[types.Task], Coroutine[Any, Any, str]],
         wake: Callable[[], None],
-        ping: Callable[[], Coroutine[Any, Any, None]] = lambda: asyncio.sleep(0),
-        state_since: Callable[[str], float] = lambda task_id: math.inf,
+        ping: Callable[[], Coroutine[Any, Any, None]],
+        state_since: Callable[[str], float],
     ) -> None:
         self._histories, self._find_shared, self._wake = histories, find_shared, wake
         self._ping, self._state_since = ping, state_since
