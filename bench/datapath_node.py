@@ -169,6 +169,7 @@ class Node:
                 ),
             ),
             self._reported,
+            external=None,
         )
         self._report_arrived = asyncio.Condition()
         self._notifiers: set[asyncio.Task[None]] = set()

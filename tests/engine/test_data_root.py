@@ -35,5 +35,7 @@ def test_containers_wait_for_a_full_data_root_without_using_an_attempt(tmp_path:
                 f"{engines.IMAGE} sleep 1000"
             )
             eventually(lambda: "cannot run tasks" in swarm.ask("service ps --no-trunc web"), "the task waits")
+            swarm.ask("service create --detach --name process host sleep 1000")
+            eventually(lambda: swarm.running_tasks("process"), "a process needs no data root")
             lab.run(_HOST, ["rm", f"{root}/filler"]).check_returncode()
             eventually(lambda: swarm.running_tasks("web"), "the task runs")

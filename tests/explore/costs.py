@@ -15,7 +15,7 @@ _SECONDS: Final = {
     12: ("first packet", "node drain", "service evict", "service roll", "block esp", "service forward"),
     15: ("service strand", "shutdown watched", "silent", "trial pacing", "trial placement"),
     20: ("volume lose", "block", "node promote", "swarm restore", "renumber"),
-    25: ("connections judge", "task hang", "drain beside", "drain twice"),
+    25: ("swarm restore-late", "connections judge", "task hang", "drain beside", "drain twice"),
     40: ("disk fill", "fence", "service hopeless"),
     70: ("loss named", "node abandon", "unblock esp"),
 }

@@ -247,6 +247,7 @@ class SimWorker:
                 ),
             ),
             self._on_report,
+            external=None,
         )
 
     def reboot(self) -> None:

@@ -21,7 +21,7 @@ def test_arguments_that_the_product_always_passes_are_required():
         for path in ROOT.glob(f"{root}/swarmnet/**/*.py")
     }
     found = {each for each in unused_defaults(modules) if each.split(".")[1] in DAEMONS}
-    assert found - {"swarmnet.worker.agent.Agent(external)"} == set()
+    assert found == set()
 
 
 @pytest.mark.parametrize(

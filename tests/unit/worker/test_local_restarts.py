@@ -54,7 +54,9 @@ class Worker:
             lambda _: self.now - self.lag_s,
         )
         tasks = TaskReconciler(self.tasks, lambda: None, self.restarter)
-        self.agent = Agent(self.bench.network, tasks, lambda all_, _: setattr(self, "reported", all_[TASK]))
+        self.agent = Agent(
+            self.bench.network, tasks, lambda all_, _: setattr(self, "reported", all_[TASK]), external=None
+        )
 
     async def _find_shared(self, _):
         self.examinations += 1

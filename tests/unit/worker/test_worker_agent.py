@@ -264,6 +264,7 @@ class Bench:
                 ),
             ),
             lambda statuses, keys: self.reports.put_nowait((dict(statuses), keys)),
+            external=None,
         )
 
     async def _serve_dns(self, views: Mapping[str, View]) -> None:

@@ -1186,6 +1186,7 @@ class NodeCondition(_message.Message):
     MTU_FIELD_NUMBER: _builtins.int
     NETWORK_FIELD_NUMBER: _builtins.int
     SUBJECT_FIELD_NUMBER: _builtins.int
+    SPARES_PROCESSES_FIELD_NUMBER: _builtins.int
     kind: Global___ConditionKind.ValueType
     peer_node_id: _builtins.str
     peer_address: _builtins.str
@@ -1196,6 +1197,8 @@ class NodeCondition(_message.Message):
     network: _builtins.str
     """its name"""
     subject: _builtins.str
+    spares_processes: _builtins.bool
+    """with CANNOT_RUN_TASKS: only containers cannot start. Since 0.8.0"""
     def __init__(
         self,
         *,
@@ -1207,10 +1210,11 @@ class NodeCondition(_message.Message):
         mtu: _builtins.int = ...,
         network: _builtins.str = ...,
         subject: _builtins.str = ...,
+        spares_processes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mtu", b"mtu", "network", b"network", "peer_address", b"peer_address", "peer_node_id", b"peer_node_id", "port", b"port", "subject", b"subject", "transport", b"transport"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mtu", b"mtu", "network", b"network", "peer_address", b"peer_address", "peer_node_id", b"peer_node_id", "port", b"port", "spares_processes", b"spares_processes", "subject", b"subject", "transport", b"transport"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

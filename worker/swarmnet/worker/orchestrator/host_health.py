@@ -50,6 +50,11 @@ class HostHealth:
         """True if the fault is a stalled disk, on which a start hangs instead of failing."""
         return False
 
+    @property
+    def spares_processes(self) -> bool:
+        """True if the fault is the engine's, so that only containers cannot start."""
+        return False
+
     async def check(self) -> str:
         """Probe now, with a deadline, and return the fault found. `fault` itself clears only later."""
         return self.fault
@@ -114,6 +119,10 @@ class ProbedHealth(HostHealth):
     @property
     def is_stalled(self) -> bool:
         return self._fault is not None and self._fault.cause is Cause.STALL
+
+    @property
+    def spares_processes(self) -> bool:
+        return self._fault is not None and self._fault.spares_processes
 
     async def check(self) -> str:
         asked_at = time.monotonic()
@@ -223,7 +232,10 @@ class ProbedHealth(HostHealth):
                 f"{fault.remedy} The {largest}." if largest and fault.cause in self._low else fault.remedy
             )
             kind = types.CONDITION_KIND_CANNOT_RUN_TASKS
-            self.conditions = [types.NodeCondition(kind=kind, subject=f"{fault.reason}\n{remedy}")]
+            subject = f"{fault.reason}\n{remedy}"
+            self.conditions = [
+                types.NodeCondition(kind=kind, subject=subject, spares_processes=fault.spares_processes)
+            ]
         if (self.conditions, self.warning) != before:
             self._changed()
 

@@ -41,6 +41,7 @@ class Fault(NamedTuple):
     cause: Cause
     reason: str
     remedy: str
+    spares_processes: bool = False
 
 
 def fault_of(error: OSError, folder: Path) -> Fault:
@@ -58,6 +59,7 @@ def fault_of(error: OSError, folder: Path) -> Fault:
 def fault_of_engine_root(error: OSError, folder: Path) -> Fault:
     """Return the fault that a probe's error in an engine's data root stands for."""
     fault = fault_of(error, folder)
+    fault = fault._replace(spares_processes=fault.cause is not Cause.PROCESSES)
     if fault.cause in (Cause.SPACE, Cause.INODES):
         return fault._replace(remedy=f"{fault.remedy} It is Docker's data root: see `docker system df`.")
     return fault

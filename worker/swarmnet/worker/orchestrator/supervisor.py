@@ -263,6 +263,9 @@ class Supervisor:
     def _backend_for(self, _spec: ImageUser, /) -> Backend:
         return self._backends[0]
 
+    def _is_container(self, _task_id: str, /) -> bool:
+        return False
+
     async def _missing_data(self, _spec: TaskSpec, /) -> str:
         return ""
 
@@ -336,7 +339,7 @@ class Supervisor:
 
     async def _start(self, run: Run) -> Event:
         assert run.spec is not None, "an adopted task is not started"
-        if self._health.fault and run.life.is_starting and not run.is_mesh:
+        if self._health.fault and run.life.is_starting and not self._is_spared(run):
             return HostFault(blame_host(self._health.fault))
         async with run.writing:
             pass  # the previous run has now been cleaned up
@@ -347,6 +350,10 @@ class Supervisor:
             return Exited(await self._judge_rejection(run, result))
         return Phase.STARTED
 
+    def _is_spared(self, run: Run) -> bool:
+        """Report whether a run is tried despite the host's fault."""
+        return run.is_mesh or (self._health.spares_processes and not self._is_container(run.task_id))
+
     async def _judge_rejection(self, run: Run, result: TaskStatus) -> TaskStatus:
         """Blame the host for a failed start if it is sick even without that start's files."""
         if run.is_mesh or run.life.goal is not Goal.RUN:
@@ -354,7 +361,7 @@ class Supervisor:
         with suppress(TimeoutError):
             async with asyncio.timeout(_STUCK_START_S):
                 await run.backend.undo_start(run.task_id)
-        if fault := await self._health.check():
+        if (fault := await self._health.check()) and not self._is_spared(run):
             result.message, result.host_fault = f"{result.message}; {blame_host(fault)}", True
         return result
 
@@ -365,7 +372,7 @@ class Supervisor:
             await asyncio.sleep(_TICK_S)
             step, in_step = run.step, in_step + 1 if step and step == run.step else 0
             # Other faults make the start fail, and it may have caused them.
-            fault = self._health.fault if self._health.is_stalled else ""
+            fault = self._health.fault if self._health.is_stalled and not self._is_spared(run) else ""
             stalled = stalled + 1 if fault and (step or run.life.phase < Phase.LAUNCHING) else 0
             if stalled >= _FAULT_TICKS:
                 return blame_host(fault)
