@@ -109,8 +109,9 @@ def test_task_keeps_serving_while_its_successor_cannot_start(
         swarm.ask(f"service create -q {options} {address}/app:old busybox sleep 600")
         first = running()
 
-        swarm.ask("service update -d --log-driver gelf app")
+        failed = run_cli_on(swarm.lab, "m1", "service update --log-driver gelf app")
         reason = "no log driver 'gelf' for process tasks"
+        assert (failed.status, reason in failed.err) == (1, True)
         eventually(lambda: reason in run_cli_on(swarm.lab, "m1", "status").out, "status says why")
         assert "`swarmnet service rollback app`" in run_cli_on(swarm.lab, "m1", "status").out
         assert reason in swarm.ask("service ps --no-trunc app")

@@ -10,7 +10,12 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.control import BlockingCall
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, NotFound
-from swarmnet.core.orchestrator.failure_advice import failure_advice, paused_advice, was_last_failure_a_crash
+from swarmnet.core.orchestrator.failure_advice import (
+    blocked_advice,
+    failure_advice,
+    paused_advice,
+    was_last_failure_a_crash,
+)
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.orchestrator.task_display import state_name, task_name
@@ -37,7 +42,8 @@ class Convergence:
     """Progress of a service. It is done when every slot has a running task and there are no extra tasks.
 
     With `update`, the rolling update must also have finished, or the rollback if `back` is set. `done` raises
-    FailedPrecondition if the update pauses or rolls back, or if a task will not be restarted.
+    FailedPrecondition if the update pauses or rolls back, or if a task will not be restarted or needs a
+    Docker engine that no worker has.
 
     A task's change has only its own place classified again, so an event costs the same in any service.
     """
@@ -56,12 +62,14 @@ class Convergence:
         self._tasks: dict[str, types.Task] = {}
         self._in_place: dict[Place, dict[str, types.Task]] = {}
         self._changed: set[Place] = set()
-        """The places whose entries in the next four collections are out of date."""
+        """The places whose entries in the next five collections are out of date."""
         self._current: dict[Place, types.Task] = {}
         """The newest task that should run in each slot, or on each reachable node if global."""
         self._converged: set[Place] = set()
         self._given_up: set[Place] = set()
         """The places whose task has ended, and may not be restarted."""
+        self._unsupported: set[Place] = set()
+        """The places whose task has options that no worker supports."""
         self._lost: set[Place] = set()
         """The places that have become unreachable since `_desired` was read."""
         self._reason = ""
@@ -157,9 +165,18 @@ class Convergence:
     def done(self) -> bool:
         if not self._consistent:
             return False
-        if self.watched and self._is_updating():
-            return False
+        is_updating = self.watched and self._is_updating()
         self._refresh()
+        if self._unsupported:
+            task, name = self._current[min(self._unsupported)], self._service.spec.name
+            raise FailedPrecondition(
+                f"task {task_name(name, task.slot, task.node_id)} cannot start: {task.message}",
+                hint=blocked_advice(name)
+                if is_updating
+                else "Remove the option, or add a worker with --docker-host.",
+            )
+        if is_updating:
+            return False
         if self._given_up:
             task = min((self._current[place] for place in self._given_up), key=age_of)
             name, why = self._service.spec.name, task.message or state_name(task.state).lower()
@@ -202,7 +219,7 @@ class Convergence:
 
     def _classify(self, place: Place) -> None:
         self._current.pop(place, None)
-        for places in self._converged, self._given_up, self._lost:
+        for places in self._converged, self._given_up, self._unsupported, self._lost:
             places.discard(place)
         tasks = self._in_place.get(place, {}).values()
         if place not in self._uncounted and any(each.unreachable for each in tasks):
@@ -213,6 +230,8 @@ class Convergence:
                 self._converged.add(place)
             elif is_ended(task) and not may_restart(task, tasks, self._service.spec.restart):
                 self._given_up.add(place)
+            elif task.lacks_engine and task.spec_version == self._service.spec_version:
+                self._unsupported.add(place)
 
     def _should_run(self, task: types.Task) -> bool:
         if task.desired_state != types.TASK_STATE_RUNNING or (task.unreachable and not task.slot):

@@ -133,6 +133,16 @@ def test_update_continues_on_the_node_that_gets_an_engine():
     assert (is_updated(world), world.running_on("web")) == (True, ["w2"])
 
 
+@pytest.mark.parametrize(("constraints", "is_hopeless"), [([], False), (["node.hostname==w1"], True)])
+def test_successor_lacks_an_engine_only_if_no_allowed_worker_has_one(constraints, is_hopeless):
+    world = swarm()
+    local.edit(world.state, types.Node, "node-w2", lambda node: node.capabilities.executors.append("docker"))
+    world.set_node("w2", availability=types.AVAILABILITY_DRAIN)
+    world.update("web", **GELF, constraints=constraints)
+    world.settle()
+    assert [task.lacks_engine for task in successors(world)] == [is_hopeless]
+
+
 def test_old_task_serves_while_no_node_has_all_its_successors_volumes():
     mounts = {name: {"type": types.MOUNT_TYPE_VOLUME, "source": name, "target": f"/{name}"} for name in "ab"}
     world = swarm(
