@@ -115,7 +115,7 @@ def move_without_copies(dice: Dice, model: Model) -> Iterator[str]:
     if (event := dice.pick(["reboot", "rename", "restore"])) == "rename":
         yield from (f"service rm {each}" for each in model.services if each not in SERVICES)
         yield from (f"stack deploy x {words} --stateful=true", "check", "stack rename --prune")
-        yield from ["stack rename"] * ("shared" in words)
+        yield "stack rename"
         return
     yield f"service create {name} {words} --constraint={rule}{' --stateful' * (event == 'restore')}"
     yield from ("settle", f"{update} --constraint-rm={rule}", "check")

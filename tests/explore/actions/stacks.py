@@ -168,10 +168,7 @@ class Rename(Deploy):
         super().expect(model, *prune, *words)
         if not prune:
             services.append(model.services[new])
-            # With a directory of each host, the new service starts on another one.
-            require(
-                all(e.stateful and (e.volume or e.has_shared_store) and e.replicas == 1 for e in services)
-            )
+            require(all(each.stateful and each.has_data and each.replicas == 1 for each in services))
             require(not (model.outdated and services[0].store))
             RemoveService().expect(model, old)
 

@@ -177,6 +177,7 @@ def _replacement(tasks: list[types.Task], cut_off: Collection[str]) -> tuple[_Mo
     if failed := [
         each
         for each in tasks
+        if each.spec_version == new.spec_version  # not those of an update that was given up
         if each.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED) and not each.host_fault
     ]:
         if not is_running(new):

@@ -101,6 +101,8 @@ def bounded(restarts: types.LocalRestarts) -> types.LocalRestarts:
 
 def delay_s(task: types.Task, policy: types.RestartPolicy) -> float:
     """Return the delay in seconds before an ended task's replacement may start."""
+    if task.host_fault and task.reason == types.TASK_REASON_VOLUME:  # it may be rejected for a long time
+        return RESTART_DELAY_S
     if _was_interrupted(task):
         return _HOST_FAULT_DELAY_S if task.host_fault else 0.0
     return seconds(policy.delay) if policy.HasField("delay") else RESTART_DELAY_S

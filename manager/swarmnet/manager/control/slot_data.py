@@ -10,7 +10,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job, is_single
 from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
-from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.placement import Placement, slot_key
 from swarmnet.core.orchestrator.slots.destination import Destination, Destinations
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
 from swarmnet.core.orchestrator.slots.volumes.expected import last_without_data
@@ -46,15 +46,19 @@ def waiting_slots(state: State, service: types.Service, now: float) -> Iterator[
 def volume_waits(state: State, view: control.ServiceView) -> list[str]:
     """Return why the first few slots wait because of their volumes, except those in `view.waiting`."""
     known, placement = {e.slot for e in view.waiting}, state.get_index(Placement)
-    pending = (e for e in placement.unplaced_of(view.service.meta.id).values() if e.slot not in known)
-    vacant = (task for task in pending if placement.serving_predecessor(task) is None)
-    waiting = filter(None, (_volume_wait(task, placement.in_slot(task)) for task in vacant))
-    return [f"{SlotName(each.spec.name, each.slot)}: {each.message}" for each in islice(waiting, _MAX_WAITS)]
+    service_id = view.service.meta.id
+    pending = (
+        e for e in placement.unplaced_of(service_id).values() if reason_of(e) == types.TASK_REASON_VOLUME
+    )
+    waiting = {slot_key(each): each for each in pending if each.slot not in known}
+    for failed in placement.service_load(service_id).setbacks.values():
+        if reason_of(failed) == types.TASK_REASON_VOLUME and _is_retried(failed, placement.in_slot(failed)):
+            waiting.setdefault(slot_key(failed), failed)
+    return [f"{SlotName(e.spec.name, e.slot)}: {e.message}" for e in islice(waiting.values(), _MAX_WAITS)]
 
 
-def _volume_wait(pending: types.Task, in_slot: Sequence[types.Task]) -> types.Task | None:
-    """Return the task that says why a slot waits for data: the pending one, or one that did not find it."""
-    return pending if reason_of(pending) == types.TASK_REASON_VOLUME else last_without_data(in_slot)
+def _is_retried(rejected: types.Task, in_slot: Sequence[types.Task]) -> bool:
+    return last_without_data(in_slot) is rejected and any(map(is_wanted, in_slot))
 
 
 def stale_readers(state: State, service: types.Service, now: float) -> Iterator[control.SlotOnNode]:

@@ -1494,6 +1494,8 @@ class VolumeCopy(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     BOUND_FIELD_NUMBER: _builtins.int
     STORAGE_FIELD_NUMBER: _builtins.int
+    MISSING_SINCE_FIELD_NUMBER: _builtins.int
+    REFILLED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     docker: _builtins.bool
     """it belongs to the node's Docker engine, not to process tasks"""
@@ -1501,6 +1503,10 @@ class VolumeCopy(_message.Message):
     """it is another directory of the host (o=bind)"""
     storage: Global___Storage.ValueType
     """as last found for a task that used it. Since 0.8.0"""
+    missing_since: _builtins.float
+    """in VolumeReport.missing: the Unix time. Since 0.8.0"""
+    refilled: _builtins.bool
+    """it was missing, and has only newer files, maybe not all yet. Since 0.8.0"""
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeUser]:
         """the slots that last wrote to it, without jobs; at most 16"""
@@ -1513,10 +1519,12 @@ class VolumeCopy(_message.Message):
         users: _abc.Iterable[Global___VolumeUser] | None = ...,
         bound: _builtins.bool = ...,
         storage: Global___Storage.ValueType = ...,
+        missing_since: _builtins.float = ...,
+        refilled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bound", b"bound", "docker", b"docker", "name", b"name", "storage", b"storage", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bound", b"bound", "docker", b"docker", "missing_since", b"missing_since", "name", b"name", "refilled", b"refilled", "storage", b"storage", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

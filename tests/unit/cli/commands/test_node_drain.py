@@ -69,6 +69,15 @@ def test_wait_fails_if_the_replacement_is_cut_off(host):
     assert "blocked paths" in result.err
 
 
+def test_wait_does_not_blame_the_failure_of_an_earlier_update(host):
+    failed = task(2, types.TASK_STATE_REJECTED, spec_version=7, message="cannot pull")
+    failed.desired_state = SHUTDOWN
+    for each in failed, task(3, types.TASK_STATE_PREPARING), task(1, SHUTDOWN), task(3, RUNNING):
+        host.fake.events.put(control.WatchEvent(index=1, task=each))
+    result = host.swarmnet(*DRAIN)
+    assert (result.status, "cannot pull" in result.err) == (0, False)
+
+
 def test_wait_fails_if_the_drain_is_ended(host):
     host.fake.events.put(control.WatchEvent(index=1, node=node("w1", 1)))
     result = host.swarmnet(*DRAIN)

@@ -104,6 +104,7 @@ def test_bind_mount_on_the_nodes_own_disk_ties_no_slot(swarm):
     create(swarm, "db", BIND, "--stateful")
     swarm.run("node update --availability=drain w1")
     assert swarm.running_on("db") == ["w2"]
+    assert "gets node w2's own /srv/db, without the data" in swarm.run("service ps db")
 
 
 def test_shared_volume_does_not_hide_an_own_one(swarm):
@@ -172,12 +173,18 @@ def test_equal_services_on_their_own_nodes_directories_all_start(swarm):
     assert [swarm.running_on(f"minio{number}") for number in (1, 2, 3)] == [["w1"], ["w2"], ["w3"]]
 
 
-def test_no_replica_of_a_renamed_service_gets_the_old_ones_directory(swarm):
+def test_renamed_service_without_a_constraint_waits_although_other_nodes_have_that_path(swarm):
     create(swarm, "db", BIND, "--stateful")
-    create(swarm, "pg", BIND, "--stateful")
-    swarm.run("service scale -d pg=3")
-    assert len(swarm.running_on("pg")) == 3
-    assert "w1" not in swarm.running_on("pg")
+    assert "will wait" in create(swarm, "pg", BIND, "--stateful")
+    assert swarm.running_on("pg") == []
+
+
+def test_service_with_a_directory_elsewhere_only_keeps_off_its_twins(swarm):
+    create(swarm, "one", BIND, "--stateful")
+    create(swarm, "two", BIND, "--stateful", on("w2"))
+    swarm.run("service update -d --constraint-rm=node.hostname==w2 --replicas=3 two")
+    assert len(swarm.running_on("two")) == 3
+    assert "w1" not in swarm.running_on("two")
 
 
 def test_services_that_share_a_directory_already_keep_doing_so(shared):
@@ -313,6 +320,52 @@ def test_stopped_slot_and_its_reader_wait_for_a_pruned_volume_until_a_job_restor
     assert swarm.running_on("db") == swarm.running_on("backup") == []
     swarm.create("restore", JOB, WRITE)
     assert swarm.running_on("restore") == swarm.running_on("db") == ["w3"]
+
+
+@pytest.mark.parametrize("is_scaled_away", [False, True])
+def test_waiting_slot_does_not_start_on_the_first_file_that_is_copied_back(swarm, is_scaled_away):
+    swarm.create("db", DB)
+    swarm.hosts["w1"].reboot()
+    swarm.hosts["w1"].lose_volumes()
+    swarm.run("service scale -d db=0" if is_scaled_away else "service ls")
+    swarm.give("w1", "db", refilled=True)
+    if is_scaled_away:
+        swarm.run("service scale -d db=1")
+    else:
+        assert swarm.running_on("db") == []
+        swarm.run(re.findall(r"Once complete, run `swarmnet (.*?)`", swarm.status())[0])
+    assert swarm.running_on("db") == ["w1"]
+
+
+@pytest.mark.parametrize("is_under_way", [False, True])
+def test_rejected_slot_is_shown_and_can_be_accepted_at_any_point_of_its_attempts(swarm, is_under_way):
+    def reject():
+        fields = {"host_fault": True, "reason": types.TASK_REASON_VOLUME, "message": "nothing is mounted"}
+        host.end(swarm.processes("db")[0].meta.id, types.TASK_STATE_REJECTED, **fields)
+        swarm.wait(0)
+
+    (host := swarm.hosts["w1"]).shared = {"/srv/db"}
+    swarm.create("db", "--stateful", BIND, on("w1"))
+    host.starts_as = types.TASK_STATE_PREPARING
+    swarm.run("service update -d --force db")
+    reject()
+    assert swarm.processes("db") == []
+    swarm.wait(30 * is_under_way)
+    swarm.wait, wait = lambda seconds: None, swarm.wait
+    assert "db.1: nothing is mounted" in swarm.status()
+    swarm.run("volume choose --empty --node=w1 /srv/db db.1")
+    swarm.wait = wait
+    if is_under_way:
+        reject()
+    swarm.wait(30)
+    assert not swarm.processes("db")[0].expected_data
+
+
+def test_update_that_fits_nowhere_does_not_advise_giving_up_a_sound_node(swarm):
+    swarm.create("db", DB)
+    swarm.run("service update -d --reserve-memory=512G db")
+    assert "stays with its data on node w1" in swarm.status()
+    assert "node rm" not in swarm.status()
 
 
 def test_slot_whose_volume_is_gone_can_take_another_copy(swarm):

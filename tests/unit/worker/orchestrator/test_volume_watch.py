@@ -1,6 +1,7 @@
 """A worker's report of its volumes."""
 
 import asyncio
+import os
 
 import pytest
 
@@ -32,7 +33,7 @@ class Host:
         return self.alive
 
     def is_alive(self, task_id):
-        return task_id in self.alive
+        return task_id in self.alive and self._state == types.TASK_STATE_RUNNING
 
     def statuses(self):
         return dict.fromkeys(self.alive, dispatcher.TaskStatus(state=self._state))
@@ -55,8 +56,8 @@ class Host:
     async def examine_engine_volume(self, name):
         return Verdict(types.STORAGE_SHARED)
 
-    async def is_empty(self, name, *, docker):
-        return not any((self.volumes.folder / name).iterdir())
+    async def oldest_change(self, name, *, docker):
+        return min((each.stat().st_mtime for each in (self.volumes.folder / name).iterdir()), default=None)
 
 
 async def scan(folder, *tasks, images=(), remove="", **host):
@@ -162,6 +163,26 @@ async def test_engines_bound_volume_is_examined_before_any_task_uses_it(tmp_path
     report = (await scan(tmp_path, engine=["external", "plain"], shared=["external"])).capabilities.volumes
     assert [each.name for each in report.copies if each.storage == types.STORAGE_SHARED] == ["external"]
     assert users(await scan(tmp_path, engine=["plain"])) == {("plain", True): []}
+
+
+@pytest.mark.parametrize("is_original", [True, False])
+async def test_volume_with_only_new_files_is_refilled_until_its_writer_starts(tmp_path, is_original):
+    (volume := tmp_path / "volumes/data").mkdir(parents=True)
+    await scan(tmp_path, task("db"))
+    volume.rmdir()
+    await scan(tmp_path)
+    volume.mkdir()
+    (volume / "rows").touch()
+    if is_original:
+        os.utime(volume / "rows", (0, 0))
+    for tasks, is_refilled in ((), not is_original), ((), not is_original), ([task("db")], False):
+        assert (await scan(tmp_path, *tasks)).capabilities.volumes.copies[0].refilled == is_refilled
+
+
+async def test_task_that_a_reboot_has_ended_does_not_change_what_its_mount_was(tmp_path):
+    await scan(tmp_path, db := task("db", "/nas", type=types.MOUNT_TYPE_BIND), shared=["/nas"])
+    (mount,) = (await scan(tmp_path, db, state=types.TASK_STATE_FAILED)).capabilities.volumes.mounts
+    assert mount.storage == types.STORAGE_SHARED
 
 
 async def test_removed_volume_is_not_missing(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path, PurePath
@@ -67,21 +68,20 @@ class StorageProbe:
             if not spec.service_spec.stateful:
                 return problem
             command = accept_command(spec.name, mount.source, spec.node_id)
-            return f"{problem}. Mount or restore it. To start without the data, run `{command}`"
+            return f"{problem}. Mount it. To start without the data, run `{command}`"
         return ""
 
-    async def is_empty(self, name: str, *, docker: bool) -> bool:
-        """Report whether a named volume is known to have no files."""
+    async def oldest_change(self, name: str, *, docker: bool) -> float | None:
+        """Return when the oldest entry of a named volume last changed, or None if it has none."""
         backing = await self._find_volume(name, docker)
-        return backing is None or await self._is_empty_directory(backing)
+        return await self._threads.run(_oldest_change, backing.path) if backing and backing.path else None
 
     async def _is_bare_mount_point(self, backing: Backing) -> bool:
         """Report whether a directory is local and empty. A file server has its export on its own disk."""
         is_own = (await self._classify(backing)).storage == types.STORAGE_OWN
-        return is_own and await self._is_empty_directory(backing)
-
-    async def _is_empty_directory(self, backing: Backing) -> bool:
-        return bool(backing.path) and await self._threads.run(_is_empty_directory, Path(backing.path))
+        return (
+            is_own and bool(backing.path) and await self._threads.run(_is_empty_directory, Path(backing.path))
+        )
 
     async def _backing(self, task_id: str, mount: types.Mount) -> Backing | None:
         declared = declared_backing(mount)
@@ -115,3 +115,11 @@ def _is_empty_directory(path: Path) -> bool:
     with suppress(OSError):
         return path.is_dir() and not has_files(path)
     return False
+
+
+def _oldest_change(path: str) -> float | None:
+    try:
+        with os.scandir(path) as entries:
+            return min((entry.stat(follow_symlinks=False).st_ctime for entry in entries), default=None)
+    except OSError:
+        return time.time()  # as for a worker in a container, which cannot see the engine's files

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
@@ -33,6 +34,8 @@ _PAUSE_S: Final = 0.2
 """The shortest interval. Each changed report costs the managers a write."""
 _LOOK_S: Final = 5.0
 """How long a scan waits to see whether a missing volume has its files again."""
+_CLOCK_TICK_S: Final = 0.01
+"""How far files' times can lag behind the clock."""
 _OTHER_HELLO_BYTES: Final = 12 * 1024
 
 
@@ -122,13 +125,15 @@ class VolumeWatch:
                 mounts=self._records.mounts,
             )
             found = await self._list(known, started)
-            found -= await self._still_missing(known, found, started)
+            found -= await self._review_returned(known, found, started)
             if (in_engine := {key for key in found if key.docker}) != self._in_engine:
                 self._in_engine = in_engine
                 self._examinations.start(self._examine_engine_volumes())
             scanned = records.updated(known, found, started)
             for record in (each for each in scanned.copies if not each.storage):
                 record.storage = self._unused.get(records.key_of(record), types.STORAGE_UNSPECIFIED)
+            for record in scanned.missing:
+                record.missing_since = record.missing_since or time.time() - _CLOCK_TICK_S
             self._keep(scanned)
 
     async def _list(self, known: types.VolumeReport, started: Iterable[records.Started]) -> set[records.Key]:
@@ -140,17 +145,21 @@ class VolumeWatch:
             found.update(records.Key(name, docker) for name in names)
         return found
 
-    async def _still_missing(
+    async def _review_returned(
         self, known: types.VolumeReport, found: Collection[records.Key], started: Iterable[records.Started]
     ) -> set[records.Key]:
-        """Return the missing volumes that exist again, but only because a guest has created an empty one."""
-        empty = {records.key_of(each) for each in known.missing}.intersection(found)
-        empty -= records.written_volumes(started)
-        for key in sorted(empty):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_S):
-                    if not await self._executors.storage.is_empty(key.name, docker=key.docker):
-                        empty.remove(key)
+        """Mark the missing volumes that are being refilled. Return those that a guest has left empty."""
+        returned, empty = set(found) - records.written_volumes(started), set[records.Key]()
+        for record in known.missing:
+            if (key := records.key_of(record)) in returned:
+                changed_at = None
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_LOOK_S):
+                        changed_at = await self._executors.storage.oldest_change(key.name, docker=key.docker)
+                if changed_at is None:
+                    empty.add(key)
+                else:  # a disk that is mounted again brings older files
+                    record.refilled = changed_at >= record.missing_since
         return empty
 
     def _keep(self, scanned: types.VolumeReport) -> None:
@@ -181,6 +190,8 @@ class VolumeWatch:
     def _storage_of(self, task: types.Task) -> dict[int, Storage]:
         """Return what is known of a task's mounts. They are examined once it has made them appear."""
         if task.meta.id not in self._storage:
+            if not self._executors.is_alive(task.meta.id):
+                return {}  # after a reboot, its mounts may no longer be what it used
             self._storage[task.meta.id] = found = dict[int, Storage]()
             self._examinations.start(self._examine(task, found))
         return self._storage[task.meta.id]

@@ -17,7 +17,7 @@ from swarmnet.core.orchestrator.slots.volumes.expected import last_without_data
 from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
 from swarmnet.core.orchestrator.slots.volumes.names import name_on
 from swarmnet.core.orchestrator.slots.volumes.outcomes import Blocked, list_nodes
-from swarmnet.core.orchestrator.tasks import is_placed, is_wanted
+from swarmnet.core.orchestrator.tasks import is_placed, is_running, is_wanted
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control.context import HandlerGroup
@@ -115,9 +115,9 @@ def _mounts(task: types.Task, node: types.Node, source: str) -> bool:
 
 
 def _was_rejected(transaction: Transaction, task: types.Task, node: types.Node, source: str) -> bool:
-    """Report whether a slot is between attempts, because its worker does not find its shared storage."""
+    """Report whether a slot keeps being rejected, because a node does not find its disk or shared storage."""
     there = [each for each in transaction.get_index(Placement).in_slot(task) if each.node_id == node.meta.id]
-    return not is_placed(task) and _mounts(task, node, source) and last_without_data(there) is not None
+    return not is_running(task) and _mounts(task, node, source) and last_without_data(there) is not None
 
 
 def _check_choice(

@@ -20,6 +20,8 @@ WAIT = "until [ -e /mnt/go ]; do sleep 0.05; done"
 
 
 class Health:
+    spares_processes = False
+
     fault = found = ""
     is_stalled = False
 

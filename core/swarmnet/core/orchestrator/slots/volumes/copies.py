@@ -64,6 +64,10 @@ class Copy:
         return bool(self.missing) and not self.recorded
 
     @property
+    def is_refilled(self) -> bool:
+        return any(record.refilled for record in self.records)
+
+    @property
     def is_active(self) -> bool:
         return any(writer.is_active for writer in self.writers.values())
 

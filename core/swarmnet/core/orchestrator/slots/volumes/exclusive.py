@@ -114,23 +114,26 @@ class Exclusion:
 
     def _await_writer(self, overlaps: Iterable[_Overlap]) -> Blocked | None:
         for node, _, mount, is_shared in overlaps:
-            if is_shared or self._may_start_on(node):
+            if is_shared or (self._is_allowed_on(node) and not is_lost(node)):
                 return _await_stop(f"a removed service's task that writes to {_name(mount)}", node)
         return None
 
-    def _may_start_on(self, node: types.Node) -> bool:
-        is_usable = not is_lost(node) and allowed(self._task.spec.constraints, node)
-        return is_usable and self._task.node_id in ("", node.meta.id)
+    def _is_allowed_on(self, node: types.Node) -> bool:
+        return allowed(self._task.spec.constraints, node) and self._task.node_id in ("", node.meta.id)
 
     def _keep_off_twins(self) -> Blocked | Fresh:
-        """Wait for a service that seems to be this one under another name, or avoid its own directories."""
+        """Wait for a service that seems to be this one under another name.
+
+        A service that has its own directory on another node only keeps off the other's.
+        """
         avoid, advice = set[str](), ""
         for twin, overlap in self._twin_overlaps():
             advice = (
                 f"service {twin.spec.name} writes to {_name(overlap.mount)} on node {overlap.node.hostname}, "
                 f"and {RENAME_ADVICE}"
             )
-            if overlap.is_shared or overlap.node.meta.id == self._task.node_id:
+            is_new = not any(self._users_of(overlap))
+            if overlap.is_shared or (self._is_allowed_on(overlap.node) and (is_new or self._task.node_id)):
                 return Blocked(advice)
             avoid.add(overlap.node.meta.id)
         return Fresh(frozenset(avoid), advice)
@@ -165,10 +168,13 @@ class Exclusion:
 
     def _has_used(self, overlap: _Overlap) -> bool:
         return any(
-            overlap.location in locations_on(task, overlap.node)
-            for task in filter(was_assigned, self._tasks_of(self._task.service_id))
-            if overlap.is_shared or task.node_id == overlap.node.meta.id
+            overlap.is_shared or task.node_id == overlap.node.meta.id for task in self._users_of(overlap)
         )
+
+    def _users_of(self, overlap: _Overlap) -> Iterator[types.Task]:
+        """Yield the service's tasks that have had this mount, on any node."""
+        assigned = filter(was_assigned, self._tasks_of(self._task.service_id))
+        return (task for task in assigned if overlap.location in locations_on(task, overlap.node))
 
     def _is_recorded(self, overlap: _Overlap) -> bool:
         """Report whether the service is among the mount's last writers, as after a `stack rm`."""

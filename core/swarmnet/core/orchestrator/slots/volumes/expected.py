@@ -17,20 +17,23 @@ from swarmnet.core.orchestrator.task_reasons import reason_of
 
 def expected_data(seeker: Seeker, assigned: types.Task, node: types.Node) -> list[types.ExpectedData]:
     """Return what the worker must find before it starts a task. Only a stateful one insists."""
-    if assigned.accepts_empty or (not seeker.spec.stateful and was_rejected_on(seeker, node)):
-        return []
-    return list(_known_data(seeker, assigned, node))
+    rejected = rejection_on(seeker, node)
+    is_accepted = rejected is not None and (rejected.accepts_empty or not seeker.spec.stateful)
+    return [] if assigned.accepts_empty or is_accepted else list(_known_data(seeker, assigned, node))
 
 
-def was_rejected_on(seeker: Seeker, node: types.Node) -> bool:
-    """Report whether the slot's last task on a node did not find its data there."""
+def rejection_on(seeker: Seeker, node: types.Node) -> types.Task | None:
+    """Return the slot's last task on a node, if that did not find its data there."""
     tasks = seeker.transaction.get_index(Placement).in_slot(seeker.task)
-    return last_without_data([task for task in tasks if task.node_id == node.meta.id]) is not None
+    return last_without_data([task for task in tasks if task.node_id == node.meta.id])
 
 
 def last_without_data(tasks: Sequence[types.Task]) -> types.Task | None:
-    """Return the last of these tasks that had a node, if its worker did not find its data."""
-    last = next(filter(was_assigned, reversed(tasks)), None)
+    """Return the last of these tasks that has run or ended on a node, if its worker did not find its data."""
+    attempts = (
+        task for task in reversed(tasks) if was_assigned(task) and task.state >= types.TASK_STATE_RUNNING
+    )
+    last = next(attempts, None)
     is_rejected = last is not None and last.state == types.TASK_STATE_REJECTED
     return last if last and is_rejected and reason_of(last) == types.TASK_REASON_VOLUME else None
 

@@ -67,6 +67,17 @@ def await_volume(slot: SlotName, gone: Copy, others: Sequence[Copy]) -> Blocked:
     return Blocked(f"{reason}. Or {_choice(slot, others)}" if others else reason, [gone, *others])
 
 
+def await_restore(slot: SlotName, copy: Copy) -> Blocked:
+    node_id = copy.node.meta.id
+    command = shlex.join(
+        ["swarmnet", "volume", "choose", "--node", node_id, copy.name, task_name(*slot, node_id)]
+    )
+    return Blocked(
+        f"volume {copy.name} on node {copy.node.hostname} has new files. Once complete, run `{command}`",
+        [copy],
+    )
+
+
 def _choice(slot: SlotName, copies: Sequence[Copy]) -> str:
     names = sorted({copy.name for copy in copies})
     places = (f"{name} on {list_nodes(copy.node for copy in copies if copy.name == name)}" for name in names)

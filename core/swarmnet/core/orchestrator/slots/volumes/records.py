@@ -108,6 +108,7 @@ def _after(before: types.VolumeCopy | None, key: Key, uses: Sequence[_Use]) -> t
         bound=bool(written[-1].mount.volume_options) if written else before.bound,
         users=_last_users(before.users, [use.writer for use in written if use.writer is not None]),
         storage=next(filter(None, (use.storage for use in (*written, *uses))), before.storage),
+        refilled=before.refilled and not written,
     )
 
 

@@ -14,10 +14,12 @@ from swarmnet.core.orchestrator.slots.volumes.outcomes import (
     Fresh,
     await_choice,
     await_reports,
+    await_restore,
     await_volume,
 )
 from swarmnet.core.orchestrator.slots.volumes.seeker import Seeker
 from swarmnet.core.orchestrator.slots.volumes.twins import find_twin, twin_reason
+from swarmnet.core.orchestrator.task_reasons import reason_of
 
 
 def seeks_copies(spec: types.ServiceSpec) -> bool:
@@ -107,7 +109,8 @@ def _find_after_recovery(seeker: Seeker, home: types.Node) -> Found | Blocked:
 
 def _obstacle(seeker: Seeker, node: types.Node) -> Blocked | None:
     """Return why the task must not start on the node that has its data, if there is a reason."""
-    return _gone_volume(seeker, node) or _twin(seeker, node) or _other_executor(seeker, node)
+    checks = _gone_volume, _unfinished_restore, _twin, _other_executor
+    return next(filter(None, (check(seeker, node) for check in checks)), None)
 
 
 def _gone_volume(seeker: Seeker, node: types.Node) -> Blocked | None:
@@ -121,6 +124,15 @@ def _gone_volume(seeker: Seeker, node: types.Node) -> Blocked | None:
             return await_volume(seeker.slot, copy, _other_copies(seeker, copy))
         if not is_written and copy.has_stateful_user(other_than=seeker.slot):
             return Blocked(f"volume {copy.name} of {min(copy.users)} is gone from node {node.hostname}")
+    return None
+
+
+def _unfinished_restore(seeker: Seeker, node: types.Node) -> Blocked | None:
+    """Keep a task that was waiting for its volume from starting on the first file that is copied back."""
+    was_waiting = reason_of(seeker.task) == types.TASK_REASON_VOLUME and not seeker.task.chosen_node_id
+    for copy in seeker.copies.on(seeker.task, node, written=True) if was_waiting else ():
+        if copy.is_refilled and seeker.is_stateful_writer:
+            return await_restore(seeker.slot, copy)
     return None
 
 

@@ -10,7 +10,7 @@ from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
-from swarmnet.core.orchestrator.slots.volumes.names import volumes_on
+from swarmnet.core.orchestrator.slots.volumes.names import locations_on, volumes_on
 from swarmnet.core.orchestrator.slots.volumes.outcomes import list_nodes
 from swarmnet.core.text.lists import first_few
 
@@ -38,6 +38,23 @@ def gone_volumes(homes: Homes, task: types.Task, node: types.Node) -> Iterator[s
                 slot = SlotName(task.spec.name, task.slot)
                 yield f"{slot} gets an empty volume {name}, because its copy is gone from {where}"
                 break
+
+
+def other_directories(homes: Homes, task: types.Task, node: types.Node) -> Iterator[str]:
+    """Warn of each bind mount in which a stateful slot of this number has data only on another node."""
+
+    def is_used(record: types.VolumeCopy) -> bool:
+        is_own = record.storage in (types.STORAGE_OWN, types.STORAGE_OWN_DISK)
+        return is_own and any(user.stateful and user.slot == task.slot for user in record.users)
+
+    for location, mount in locations_on(task, node).items():
+        by_node = homes.reports.mounts.of(location)
+        is_new_here = mount.type == types.MOUNT_TYPE_BIND and node.meta.id not in by_node
+        if is_new_here and any(is_used(record) for records in by_node.values() for record in records):
+            yield (
+                f"{SlotName(task.spec.name, task.slot)} gets node {node.hostname}'s own {mount.source}, "
+                "without the data in another node's. To use that data, constrain the service to its node"
+            )
 
 
 def outdated_volumes(copies: Copies, task: types.Task, nodes: Sequence[types.Node]) -> Iterator[str]:
