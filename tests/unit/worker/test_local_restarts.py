@@ -17,7 +17,7 @@ from swarmnet.api.v1.types_pb2 import TASK_STATE_PREPARING as PREPARING
 from swarmnet.api.v1.types_pb2 import TASK_STATE_RUNNING as RUNNING
 from swarmnet.core.orchestrator.leader_contact import Alone, Connected, Refused, Unconfirmed
 from swarmnet.worker.agent import Agent
-from swarmnet.worker.assignment import needed_images
+from swarmnet.worker.assignment import needed_images, split_assignment
 from swarmnet.worker.orchestrator.assigned import TaskAssignment
 from swarmnet.worker.orchestrator.local_restarts import history_files
 from swarmnet.worker.orchestrator.local_restarts.history import History
@@ -504,6 +504,17 @@ def test_image_of_an_outdated_task_is_kept_for_its_restart():
     tasks = [task(spec={"image": "app:1"})]
     assignment = dispatcher.Assignment(tasks=tasks, kept_images=["app:3"], has_kept_images=True)
     assert needed_images(assignment) == {"app:1", "app:3"}
+
+
+async def test_delay_that_ends_during_a_pass_brings_the_next_pass(worker):
+    await worker.run_alone()
+    await worker.wait(7)
+    await worker.end()
+    began, (_, assignment) = worker.now, split_assignment(worker.assignment)
+    worker.restarter.review(assignment, worker.tasks.statuses(), began + 10)  # after a slow data path
+    assert worker.restarter.due == {TASK}
+    assert began < worker.restarter.next_deadline(began) <= began + 10
+    assert worker.restarter.next_deadline(began + 10) is None
 
 
 def test_host_fault_uses_no_attempt():

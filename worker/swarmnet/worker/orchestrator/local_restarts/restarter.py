@@ -211,7 +211,7 @@ class Restarter:
     def next_deadline(self, now: float) -> float | None:
         """Return the earliest end of a restart delay after `now`, if there is one."""
         states = (record.state for record in self._records.values())
-        ends = (state.due_at for state in states if isinstance(state, Delayed))
+        ends = (state.due_at for state in states if isinstance(state, Delayed | Due))
         return min((end for end in ends if end > now), default=None)
 
     def close(self) -> None:

@@ -51,7 +51,9 @@ class Delayed:
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """The task starts as soon as it has a sandbox."""
+    """The task starts as soon as it has a sandbox. A pass that began before `due_at` has made none."""
+
+    due_at: float
 
 
 Withheld = Examining | Delayed | Due
@@ -101,7 +103,7 @@ def decide(end: End, situation: Situation) -> Reported | Withheld:
     if end.shared_storage:
         return Reported(end.shared_storage)
     due_at = _due_at(end, situation)
-    return Due() if situation.now >= due_at else Delayed(due_at)
+    return Due(due_at) if situation.now >= due_at else Delayed(due_at)
 
 
 def _is_up_to_leader(end: End, contact: Contact) -> bool:
