@@ -9,6 +9,7 @@ from tests.unit.cli.commands.simulated_swarm import DB, JOB, READ, WRITE, Swarm,
 from tests.unit.fake_swarm import make_host
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_7, V0_8
 
 pytestmark = pytest.mark.slow
 
@@ -472,3 +473,214 @@ def test_replica_limit_spreads_a_collapsed_web_tier(swarm):
     swarm.run("service update -d --replicas-max-per-node=0 web")
     assert swarm.running_on("web").count("w1") == 2
     assert len(swarm.running_on("web")) == 4
+
+
+def remove_slowly(swarm, mount):
+    """Remove a stateful service whose task on w1 has yet to stop."""
+    create(swarm, "db", mount, "--stateful", on("w1"))
+    linger(swarm, "db")
+    swarm.run("service rm db")
+
+
+def test_only_a_stateful_task_waits_for_a_removed_services_writer(shared):
+    remove_slowly(shared, NFS)
+    create(shared, "web", NFS, "--mount=source=cache,target=/cache")
+    create(shared, "pg", NFS, "--stateful --env=A=b")
+    assert (len(shared.running_on("web")), shared.running_on("pg")) == (1, [])
+    assert "a removed service's task that writes to volume data has stopped on node w1" in shared.status()
+
+
+@pytest.mark.parametrize(
+    ("options", "is_down", "nodes"),
+    [("", False, []), (on("w2"), False, ["w2"]), ("", True, ["w2"]), ("--mode=global", False, ["w2", "w3"])],
+)
+def test_removed_writer_of_an_own_directory_holds_only_tasks_that_may_join_it(swarm, options, is_down, nodes):
+    remove_slowly(swarm, BIND)
+    if is_down:
+        swarm.mark_down("w1")
+    create(swarm, "pg", BIND, "--stateful", options)
+    assert swarm.running_on("pg") == nodes
+
+
+def test_removed_writer_of_a_bound_directory_holds_its_successor(swarm):
+    remove_slowly(swarm, BOUND)
+    create(swarm, "pg", BOUND, "--stateful")
+    assert swarm.running_on("pg") == []
+
+
+def test_removed_writer_holds_no_task_with_other_storage(shared):
+    remove_slowly(shared, NFS)
+    create(shared, "pg", BIND, "--stateful", on("w2"))
+    assert shared.running_on("pg") == ["w2"]
+
+
+def test_last_report_of_a_node_that_has_left_holds_no_task(shared):
+    create(shared, "db", NFS, "--stateful")
+    shared.leave("w1")
+    shared.run("service rm db")
+    create(shared, "pg", BIND, NFS.replace("/srv", "/mnt"), "--stateful", on("w3"))
+    assert shared.running_on("pg") == ["w3"]
+
+
+def test_wait_for_a_silent_writer_names_it_before_the_remedy(shared):
+    remove_slowly(shared, NFS)
+    shared.mark_down("w1")
+    create(shared, "pg", NFS, "--stateful")
+    assert "has stopped on node w1. Bring that node back" in shared.status()
+
+
+def test_renamed_global_service_starts_everywhere_but_beside_the_old_one(swarm):
+    create(swarm, "db", BIND, "--stateful")
+    create(swarm, "pg", BIND, "--stateful --mode=global")
+    assert swarm.running_on("pg") == ["w2", "w3"]
+    assert "service db writes to /srv/db on node w1" in swarm.run("service ps --no-trunc pg")
+
+
+@pytest.mark.parametrize("other", ["--stateful --env=ROLE=cron", JOB])
+def test_other_program_or_a_job_is_no_former_name(shared, other):
+    create(shared, "other", BIND, other)
+    create(shared, "db", BIND, "--stateful")
+    assert shared.running_on("other")
+    assert shared.running_on("db")
+
+
+def test_renamed_service_with_another_image_is_recognized_by_its_mounts(shared):
+    for name, image in ("a", "mysql"), ("b", "mariadb"):
+        service = {"image": image, "volumes": ["/srv/db:/data"], "networks": ["net"]}
+        service["deploy"] = {"labels": {"swarmnet.stateful": True}}
+        stack = {"services": {name: service}, "networks": {"net": {"external": True}}}
+        (file := shared.folder / "stack.yml").write_text(json.dumps(stack))
+        shared.run(f"stack deploy --resolve-image=never -c {file} s")
+    assert (shared.running_on("s_a"), shared.running_on("s_b")) == (["w1"], [])
+
+
+def test_only_one_of_two_names_starts_when_both_get_a_node_at_once(shared):
+    for name in "db", "pg":
+        create(shared, name, NFS, "--stateful --constraint=node.labels.disk==ssd")
+    shared.run("node update --label-add=disk=ssd w3")
+    assert shared.running_on("db") + shared.running_on("pg") == ["w3"]
+
+
+def test_old_name_holds_only_the_directory_of_its_last_task(swarm):
+    create(swarm, "db", BIND, "--stateful --restart-delay=1h", on("w1"))
+    swarm.run("service update -d --constraint-rm=node.hostname==w1 --constraint-add=node.hostname==w2 db")
+    swarm.hosts["w2"].end(swarm.processes("db")[0].meta.id, types.TASK_STATE_FAILED)
+    create(swarm, "pg", BIND, "--stateful --mode=global")
+    assert swarm.running_on("pg") == ["w1", "w3"]
+
+
+def test_renamed_service_does_not_move_onto_the_old_ones_directory(swarm):
+    create(swarm, "db", BIND, "--stateful")
+    create(swarm, "pg", BIND, "--stateful", on("w2"))
+    swarm.run("service update -d --constraint-rm=node.hostname==w2 pg")
+    swarm.run("node update --availability=drain w2")
+    assert swarm.running_on("pg") == ["w3"]
+
+
+@pytest.mark.parametrize(
+    ("version", "mount", "nodes"), [(V0_8, BIND, []), (V0_7, BIND, ["w2"]), (V0_7, NFS, [])]
+)
+def test_unexamined_mount_counts_as_shared_except_an_old_workers_directory(swarm, version, mount, nodes):
+    swarm.hosts["w1"].examine = lambda task: {}
+    create(swarm, "db", mount, "--stateful")
+    local.edit(
+        swarm.state, types.Node, "node-w1", lambda n: setattr(n.capabilities, "cluster_version", version)
+    )
+    create(swarm, "pg", mount, "--stateful", on("w2"))
+    assert swarm.running_on("pg") == nodes
+
+
+@pytest.mark.parametrize("options", [f"{BIND},readonly", f"{BIND} --mode=global"])
+def test_reader_and_global_slot_do_not_wait_for_other_nodes_after_a_restore(swarm, options):
+    create(swarm, "db", options, "--stateful", on("w1"))
+    swarm.hosts["w1"].reboot()
+    swarm.restore(swarm.state.freeze()())
+    swarm.hosts["w1"].records.ClearField("running")
+    swarm.say_hello("w1")
+    assert swarm.running_on("db") == ["w1"]
+
+
+def test_service_created_after_a_restore_waits_for_a_node_that_may_still_report(shared):
+    shared.restore(shared.state.freeze()())
+    shared.say_hello("w1", "w2")
+    spec = {"stateful": True, "mounts": [{"type": types.MOUNT_TYPE_BIND, "source": "/new"}]}
+    local.commit(shared.state, lambda t: t.put(local.service("new", **spec)), shared.now)
+    shared.wait(0)
+    assert shared.running_on("new") == []
+
+
+@pytest.mark.parametrize("mode", ["", "--mode=global"])
+def test_later_task_of_another_slot_holds_no_slot_after_a_restore(swarm, mode):
+    create(swarm, "db", BIND, "--stateful --constraint=node.hostname!=w3", mode)
+    backup = swarm.state.freeze()()
+    swarm.run("service update -d --force db" if mode else "service scale -d db=2")
+    swarm.hosts["w2"].lingering.update(swarm.hosts["w2"].processes)
+    swarm.hosts["w1"].reboot()
+    swarm.report_volumes("w1")
+    swarm.restore(backup)
+    swarm.say_hello("w2", "w3", "w1")
+    assert "w1" in swarm.running_on("db")
+
+
+def test_restore_starts_no_task_twice_that_was_pending_in_the_backup(shared):
+    create(shared, "db", NFS, "--stateful --constraint=node.labels.disk==ssd")
+    backup = shared.state.freeze()()
+    shared.run("node update --label-add=disk=ssd w2")
+    linger(shared, "db")
+    shared.restore(backup)
+    shared.say_hello("w1", "w2", "w3")
+    shared.run("node update --label-add=disk=ssd w1")
+    assert shared.running_on("db") == ["w2"]
+
+
+def test_restarted_reader_is_told_whose_volume_is_gone(swarm):
+    swarm.create("db", DB)
+    swarm.create("reader", READ)
+    swarm.run("service scale -d db=0")
+    swarm.hosts["w1"].reboot()
+    swarm.hosts["w1"].lose_volumes()
+    swarm.wait(30)
+    assert "volume data of db.1 is gone from node w1" in swarm.status()
+
+
+def test_only_a_written_volume_with_the_slots_own_data_is_expected(swarm):
+    swarm.hosts["w1"].shared = {"/srv/db"}
+    swarm.create("other", "--mount=source=theirs,target=/theirs", on("w1"))
+    unwritten = "--mount=type=tmpfs,target=/tmp --mount=source=input,target=/in,readonly"
+    swarm.create("db", unwritten, BIND.replace("target=/srv", "target=/mnt,readonly"), DB, on("w1"))
+    swarm.run("service update -d --mount-add=source=theirs,target=/theirs db")
+    (task,) = swarm.processes("db")
+    assert [task.spec.mounts[each.mount].source for each in task.expected_data] == ["data"]
+
+
+def test_shared_mount_is_not_expected_once_it_is_only_read(shared):
+    shared.create("db", BIND, "--stateful")
+    shared.run(f"service update -d {BIND.replace('--mount', '--mount-add')},readonly db")
+    assert not shared.processes("db")[0].expected_data
+
+
+@pytest.mark.parametrize("record", [{"users": []}, {"docker": True}])
+def test_volume_is_not_expected_without_a_record_of_data_for_the_tasks_executor(swarm, record):
+    swarm.create("db", WRITE)
+    swarm.run("service scale -d db=0")
+    swarm.give("w1", "db", **record)
+    swarm.run("service scale -d db=1")
+    assert not swarm.processes("db")[0].expected_data
+
+
+@pytest.mark.parametrize(
+    ("options", "reason", "insists"),
+    [
+        (WRITE, types.TASK_REASON_VOLUME, False),
+        (DB, types.TASK_REASON_VOLUME, True),
+        (WRITE, types.TASK_REASON_UNSPECIFIED, True),
+    ],
+)
+def test_only_a_stateful_slot_insists_on_data_that_its_worker_missed(swarm, options, reason, insists):
+    swarm.create("db", options)
+    swarm.hosts["w1"].starts_as = types.TASK_STATE_PREPARING
+    swarm.run("service update -d --force --update-failure-action=continue db")
+    swarm.hosts["w1"].end(swarm.processes("db")[0].meta.id, types.TASK_STATE_REJECTED, reason=reason)
+    swarm.wait(120)
+    assert bool(swarm.processes("db")[0].expected_data) == insists
+    assert ("may start without its data" in swarm.run("service ps --no-trunc db")) != insists
