@@ -1,6 +1,6 @@
 """Mutation testing of the code behind docs/security.md, and of the code that decides where tasks run.
 
-It fails on a survivor that survivors.toml lacks.
+It fails on a survivor that neither survivors.toml explains nor untested.toml lists.
 
 mutmut supplies the operators. Its runner does not fit: it derives module names from paths, which is wrong
 for our seven roots, and it skips properties and constants, such as the firewall guard. Here pytest collects
@@ -55,25 +55,43 @@ def in_fork(function):
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), values
 
 
-def trace(module, items, report):
-    """Report the CPU time of each test, and the lines of the module that it runs."""
-    lines, file = set(), module.__file__
+def trace(modules, items, report):
+    """Report each test's CPU time, the lines that it runs in these modules, and the CLI code it imports."""
+    lines, imported = {each.__file__: set() for each in modules}, set(sys.modules)
 
     def on_line(frame, _event, _argument):
-        lines.add(frame.f_lineno)
+        lines[frame.f_code.co_filename].add(frame.f_lineno)
         return on_line
 
     def on_call(frame, _event, _argument):
-        return on_line if frame.f_code.co_filename == file else None
+        return on_line if frame.f_code.co_filename in lines else None
 
     threading.settrace(on_call)
     sys.settrace(on_call)
     for item, following in zip(items, [*items[1:], None], strict=True):
-        lines.clear()
-        patching.clear_caches(module)
+        for module in modules:
+            lines[module.__file__].clear()
+            patching.clear_caches(module)
         start = time.process_time()
         item.ihook.pytest_runtest_protocol(item=item, nextitem=following)
-        report((time.process_time() - start, list(lines)))
+        spent, new = time.process_time() - start, sys.modules.keys() - imported
+        imported |= new
+        commands = sorted(each for each in new if each.startswith("swarmnet.cli."))
+        report((spent, {file: list(reached) for file, reached in lines.items()}, commands))
+
+
+def measure(names, items):
+    """Return the CPU time of each test, and the lines that it runs, by file."""
+    modules = [importlib.import_module(f"swarmnet.{each}") for each in names]
+    code, traced = in_fork(partial(trace, modules, items))
+    if code:
+        pytest.exit(f"{items[len(traced)].nodeid} fails without a mutant: fix it first", _BROKEN)
+    seconds, lines = {}, {}
+    for item, (spent, reached, commands) in zip(items, traced, strict=True):
+        seconds[item], lines[item] = spent, reached
+        for each in commands:  # or each fork would import them again
+            importlib.import_module(each)
+    return seconds, lines
 
 
 def try_mutant(module, mutant, items, seconds, report):
@@ -94,8 +112,10 @@ def try_mutant(module, mutant, items, seconds, report):
 class Mutation:
     """A pytest plugin that replaces the test loop."""
 
-    def __init__(self, scope, resume):
-        self.scope, self.resume = scope, resume
+    def __init__(self, scope, resume, tries_untested):
+        self.scope, self.resume, self.tries_untested = scope, resume, tries_untested
+        self.measured = {}
+        self.untested = tomllib.loads((HERE / "untested.toml").read_text())
         self.accepted = tomllib.loads((HERE / "survivors.toml").read_text())
         self.killers = json.loads(KILLERS.read_text()) if KILLERS.exists() else {}
 
@@ -122,9 +142,9 @@ class Mutation:
     def pytest_runtestloop(self, session):
         if session.testsfailed:
             return  # pytest reports the collection errors
-        total = Counter()
+        total, fast = Counter(), list(filter(is_fast, session.items))
         for name, paths in self.scope.items():
-            items = [each for each in session.items if each.nodeid.startswith(tuple(paths))]
+            items = [each for each in fast if each.nodeid.startswith(tuple(paths))]
             start = sum(os.times()[:4])
             counts = self.judge(name, items)
             print(f"{name}: {summary(counts)}, {sum(os.times()[:4]) - start:.0f} CPU seconds", flush=True)
@@ -138,31 +158,48 @@ class Mutation:
         mutants = list(mutants_of(Path(module.__file__).read_text(), SCOPE["only"].get(name)))
         accepted = {each for group in self.accepted.get(name, ()) for each in group["mutants"]}
         killers = self.killers.setdefault(name, {})
-        settled = accepted | killers.keys() if self.resume else ()
+        untested = set(self.untested.get(name, ()))
+        settled = accepted | killers.keys() if self.resume else set()
+        settled |= set() if self.tries_untested else untested - killers.keys()
         if pending := [each for each in mutants if each.name not in settled]:
-            find_killers(module, pending, items, killers)
+            find_killers(module, pending, *self.measure_once(name, items), killers)
         survivors = {each.name: each for each in mutants if each.name not in killers}
-        unexplained = [each for each in survivors.values() if each.name not in accepted]
+        unexplained = [each for each in survivors.values() if each.name not in accepted | untested]
         for each in unexplained:
             print(f"  survived, line {each.lines.start}: {each.name}")
-        for each in (stale := sorted(accepted - survivors.keys())):
-            print(f"  killed or gone, so remove it from survivors.toml: {each}")
+        for each in (stale := sorted((accepted | untested) - survivors.keys())):
+            file = "survivors.toml" if each in accepted else "untested.toml"
+            print(f"  killed or gone, so remove it from {file}: {each}")
         return Counter(
-            mutants=len(mutants), survivors=len(survivors), unexplained=len(unexplained), stale=len(stale)
+            mutants=len(mutants),
+            killed=len(mutants) - len(survivors),
+            explained=len(accepted & survivors.keys()),
+            untested=len(untested & survivors.keys()),
+            unexplained=len(unexplained),
+            stale=len(stale),
         )
 
+    def measure_once(self, name, items):
+        """Measure a module's tests in one run for all modules that have the same tests."""
+        names = tuple(each for each, paths in self.scope.items() if paths == self.scope[name])
+        if names not in self.measured:
+            self.measured[names] = measure(names, items)
+        return self.measured[names]
 
-def find_killers(module, mutants, items, killers):
+
+def is_fast(item):
+    return not item.get_closest_marker("slow") or item.nodeid.startswith(
+        tuple(f"tests/{each}" for each in SCOPE["despite_slow"])
+    )
+
+
+def find_killers(module, mutants, seconds, reached, killers):
     """Record in `killers` a test that fails for each mutant, and delete the entries of survivors."""
-    code, traced = in_fork(partial(trace, module, items))
-    if code:
-        pytest.exit(f"{items[len(traced)].nodeid} fails without a mutant: fix it first", _BROKEN)
-    seconds = {item: spent for item, (spent, _) in zip(items, traced, strict=True)}
-    lines = {item: set(reached) for item, (_, reached) in zip(items, traced, strict=True)}
+    lines = {item: set(files[module.__file__]) for item, files in reached.items()}
     kills = Counter()
     for mutant in mutants:
         last = killers.pop(mutant.name, None)
-        tests = [each for each in items if not mutant.function or not lines[each].isdisjoint(mutant.lines)]
+        tests = [each for each in lines if not mutant.function or not lines[each].isdisjoint(mutant.lines)]
         tests.sort(key=lambda e: (e.nodeid != last, seconds[e] / (1 + 10 * kills[mutant.function, e.nodeid])))
         code, started = in_fork(partial(try_mutant, module, mutant, tests, seconds))
         if code in (_FAILED, -signal.SIGPROF):
@@ -181,16 +218,18 @@ def modules_in(name):
 
 
 def summary(counts):
-    return ", ".join(f"{counts[each]} {each}" for each in ("mutants", "survivors", "unexplained", "stale"))
+    kinds = "mutants", "killed", "explained", "untested", "unexplained", "stale"
+    return ", ".join(f"{counts[each]} {each}" for each in kinds)
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("modules", nargs="*", default=[""], help="parts of the names in scope.toml")
     parser.add_argument("--resume", action="store_true", help="skip accepted and previously killed mutants")
+    parser.add_argument("--untested", action="store_true", help="also try the mutants in untested.toml")
     arguments = parser.parse_args()
     scope = {
-        name: [f"tests/{each}" for each in paths]
+        name: [f"tests/{each}" for each in (SCOPE["tests"][paths] if isinstance(paths, str) else paths)]
         for listed, paths in SCOPE["tests"].items()
         for name in modules_in(listed)
         if any(each in name for each in arguments.modules)
@@ -202,8 +241,10 @@ def main():
     options = ["-qq", "--assert=plain", "--timeout=60", "-pno:cacheprovider", "-pno:xdist"]
     options += ["--noconftest", "-ptests.conftest"]  # unit/conftest.py would import all daemons in each fork
     with tempfile.TemporaryDirectory() as folder:
-        options += [f"--basetemp={folder}/t", "-m", "not (slow or extended or root)"]
-        return pytest.main([*options, *paths], plugins=[Mutation(scope, arguments.resume)])
+        options += [f"--basetemp={folder}/t", "-m", "not (extended or root)"]
+        return pytest.main(
+            [*options, *paths], plugins=[Mutation(scope, arguments.resume, arguments.untested)]
+        )
 
 
 if __name__ == "__main__":
