@@ -50,7 +50,8 @@ def volume_waits(state: State, view: control.ServiceView) -> list[str]:
     pending = (
         e for e in placement.unplaced_of(service_id).values() if reason_of(e) == types.TASK_REASON_VOLUME
     )
-    waiting = {slot_key(each): each for each in pending if each.slot not in known}
+    vacant = (task for task in pending if placement.serving_predecessor(task) is None)
+    waiting = {slot_key(each): each for each in vacant if each.slot not in known}
     for failed in placement.service_load(service_id).setbacks.values():
         if reason_of(failed) == types.TASK_REASON_VOLUME and _is_retried(failed, placement.in_slot(failed)):
             waiting.setdefault(slot_key(failed), failed)
