@@ -1,0 +1,227 @@
+"""A host's membership in a cluster store: the components that it runs, and the assignment that joins them.
+
+The assignment is derived from the store and this host's own endpoints. The agent, data path, executors and
+resolvers are the same as in swarm mode.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Final
+
+import structlog
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import shared_pb2 as shared
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core import abilities
+from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
+from swarmnet.worker import saved_state
+from swarmnet.worker.attach.attacher import Attacher
+from swarmnet.worker.attach.mounts import Mounts
+from swarmnet.worker.attach.records import Records
+from swarmnet.worker.attach.store import StoreLeases, resume_process
+from swarmnet.worker.config import Config
+from swarmnet.worker.network.kvstore.assignment import network_assignment, sandbox_of
+from swarmnet.worker.network.kvstore.discovery import StoreDiscovery
+from swarmnet.worker.network.kvstore.keyring import Keyring
+from swarmnet.worker.network.kvstore.local_endpoints import PAUSE_S, LocalEndpoints
+from swarmnet.worker.network.kvstore.presence import Presence
+from swarmnet.worker.network.kvstore.reaper import Reaper
+from swarmnet.worker.network.kvstore.registry import Registry
+from swarmnet.worker.network.kvstore.service import StoreModeService
+from swarmnet.worker.network.kvstore.stores.address import StoreAddress
+from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
+from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment
+from swarmnet.worker.orchestrator.store_processes import ExitWatch, LocalDispatcher
+from swarmnet.worker.orchestrator.task_spec import has_ended
+from swarmnet.worker.runtime import Datapath, Runtime, ShowNetworks
+
+log = structlog.get_logger()
+
+_BATCH_S: Final = 0.01
+"""The delay for batching store changes: a new endpoint's name and address arrive one round trip apart."""
+
+
+class StoreModeMember:
+    """Creates, connects and runs the components of a worker in store mode.
+
+    `failed` receives an exception if a component fails. The process should then be restarted, which does not
+    affect traffic.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        address: StoreAddress,
+        store: KeyValueStore,
+        datapath: Datapath,
+        show_networks: ShowNetworks,
+    ) -> None:
+        self._show_networks = show_networks
+        self._address, self._store, self.datapath = address, store, datapath
+        folder = config.state_dir / "cluster-store"
+        folder.mkdir(mode=0o700, exist_ok=True)
+        self.registry = Registry(store, address.prefix, folder / "memory", self._store_changed)
+        self.registry.load()
+        self.presence = Presence(self.registry, store, _host_record(config), address.ttl_s)
+        self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_in_kernel, self.check)
+        self._exits = ExitWatch(self.endpoints.end)
+        self._leases = StoreLeases(self.registry.host_id, self.endpoints)
+        self._records = Records(config.containers, config.state_dir)
+        self.attacher = Attacher(
+            self._records,
+            Mounts(config.containers),
+            self._leases,
+            wake=self._wake,
+            remove_sandbox=datapath.remove_sandbox,
+        )
+        local_dispatcher = LocalDispatcher(self.registry.host_id, self.endpoints)
+        self.runtime = runtime = Runtime(
+            config,
+            datapath,
+            StoreDiscovery(self.registry),
+            ask=lambda call: call(local_dispatcher),
+            report=self._report,
+            notify=_log_notices,
+            external=self.attacher,
+            pair_key=None,
+            on_change=lambda: None,
+            look_up_images=False,
+            ping=lambda: asyncio.sleep(0),  # there is no session, and no service's task to restart
+        )
+        self._agent, self.executors, self.attachments = runtime.agent, runtime.executors, runtime.attachments
+        self.keyring = Keyring(self.registry, config.cluster_store_keys, lambda: self.presence.lease)
+        self.service = StoreModeService(
+            self.registry,
+            self.endpoints,
+            self.keyring,
+            _no_encryption_reason(config, address),
+            host_routes=lambda: runtime.underlay.routes,
+        )
+        self._parts = (self.registry, self.presence, self.keyring, self._agent)
+        self._changed_event = asyncio.Event()
+        self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def start(self) -> None:
+        """Adopt the previous worker's endpoints and start up, even if the cluster store is unreachable."""
+        await self.runtime.adopt()
+        await self.datapath.prepare()
+        self.endpoints.resume(self._is_alive)
+        self._assign()
+        self.runtime.run(
+            self.failed,
+            self.registry.watch(),
+            self.registry.keep_saved(),
+            self.presence.run(),
+            self.endpoints.run(),
+            self.attacher.run(),
+            self.keyring.run(),
+            Reaper(self.registry).run(),
+            self._follow_store(),
+            saved_state.watch(self._agent.replace_keys),
+        )
+        log.info("worker active", host=self.registry.host_id, cluster_store=str(self._address))
+
+    async def stop(self) -> None:
+        """Stop all components. Tasks and traffic continue, and the host's lease expires."""
+        await self.runtime.stop_jobs()
+        self._exits.watch({})
+        try:
+            await self._store.close()
+        finally:
+            await self.runtime.hand_over()
+
+    def errors(self) -> list[str]:
+        """Return the current error of each component that has one."""
+        return list(dict.fromkeys(filter(None, (each.last_error for each in self._parts))))
+
+    def check(self, network: types.Network) -> None:
+        """Raise FailedPrecondition if this host cannot join the network or is not registered in the store."""
+        self.presence.check()
+        if network.encrypted and not (esp := self.runtime.abilities.esp).available:
+            raise FailedPrecondition(
+                f"this host cannot use encrypted networks: {abilities.explain(esp)}",
+                hint="Use another host, or a network without --opt encrypted.",
+            )
+
+    def _wake(self) -> None:
+        self._agent.wake()
+
+    def _store_changed(self) -> None:
+        self._changed_event.set()
+        self.endpoints.wake()
+        self.keyring.wake()
+
+    async def _follow_store(self) -> None:
+        """Update the assignment after each batch of store changes. Never returns."""
+        while True:
+            await self._changed_event.wait()
+            await asyncio.sleep(_BATCH_S)
+            self._changed_event.clear()
+            with suppress(ResourceExhausted):  # the registry retries
+                # first, or a restart while the store is down would undo the change
+                await self.registry.save()
+            self._assign()
+            await asyncio.sleep(PAUSE_S)
+
+    def _assign(self) -> None:
+        """Give the reconcilers this host's networks and tasks, once the store has assigned its node index."""
+        endpoints = self.endpoints.by_id
+        grants = self._leases.grants()
+        self._exits.watch({id_: endpoints[id_].pid for id_ in grants.endpoints})
+        if not (host := self.presence.host).index:
+            return
+        network = network_assignment(self.registry.cache, host, endpoints.values(), self.keyring.of)
+        commands = {
+            id_: AssignedTask(each.task, each.name, sandbox_of(each), id_ not in self.endpoints.ending)
+            for id_, each in endpoints.items()
+            if not each.pid
+        }
+        self.attacher.assign(grants)
+        self._agent.assign((network, TaskAssignment(commands)))
+        self.attachments.assigned(set(commands), set())
+
+    def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
+        self.presence.report(keys.scopes)
+        leases = {id_ for id_, each in self.endpoints.by_id.items() if each.pid}
+        for id_ in (self.endpoints.ending | leases) & statuses.keys():
+            if has_ended(statuses[id_]):
+                self.endpoints.remove(id_)
+        self.endpoints.wake()  # the kernel may have released a removed endpoint
+
+    def _is_alive(self, endpoint: shared.SharedEndpoint) -> bool:
+        id_ = endpoint.task.meta.id
+        if endpoint.pid:
+            sandbox = self.datapath.sandbox_namespace(id_)
+            return resume_process(self.attacher, endpoint, sandbox, self._records.folder)
+        return self.executors.is_alive(id_)
+
+    def _is_in_kernel(self, endpoint_id: str) -> bool:
+        if self.attacher.has_sandbox(endpoint_id):  # it has outlived the endpoint that it is named after
+            return False
+        return self.datapath.sandbox_namespace(endpoint_id).exists()
+
+
+def _log_notices(notices: Iterable[dispatcher.NodeNotice]) -> None:
+    """Log the events that a swarm would record."""
+    for each in notices:
+        log.warning("node event", action=each.action, network=each.network_id, reason=each.reason)
+
+
+def _host_record(config: Config) -> shared.SharedHost:
+    return shared.SharedHost(
+        hostname=config.hostname,
+        data_path_address=config.data_path_advertise,
+        data_path_udp=config.data_path_udp,
+        path_probes=True,
+    )
+
+
+def _no_encryption_reason(config: Config, address: StoreAddress) -> str:
+    """Return the reason that this host cannot encrypt networks, or an empty string."""
+    if not address.has_client_certificate:
+        return "the connection to it does not use TLS with a client certificate"
+    return "" if config.cluster_store_keys else "--cluster-store-keys is not given"
