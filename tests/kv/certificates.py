@@ -43,3 +43,27 @@ def _builder(name: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey)
         .not_valid_before(now - timedelta(hours=1))
         .not_valid_after(now + timedelta(days=1))
     )
+
+
+class Authority:
+    """A CA that can issue several certificates, as for a renewal."""
+
+    def __init__(self) -> None:
+        self._key, self._name = ec.generate_private_key(ec.SECP256R1()), _common_name("root")
+        root = _builder(self._name, self._name, self._key.public_key())
+        root = root.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        self._root = root.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+    def issue(self, folder: Path, host: str, *, expired: bool = False) -> None:
+        """Write the same three files as `write_certificates`."""
+        key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+        start, end = now - timedelta(days=2), now + timedelta(days=-1 if expired else 1)
+        leaf = x509.CertificateBuilder(
+            self._name, _common_name("member"), key.public_key(), x509.random_serial_number(), start, end
+        ).add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address(host))]), critical=False)
+        folder.mkdir(exist_ok=True)
+        (folder / "root.pem").write_bytes(self._root)
+        (folder / "certificate.pem").write_bytes(
+            leaf.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
+        )
+        (folder / "key.pem").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import sys
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any, Final
 from uuid import uuid4
 
@@ -22,10 +22,10 @@ _DENIED: Final = "Permission denied"
 
 
 class Agent:
-    """The agent's state. If `token` is set, requests without it are denied, as under a `deny` policy."""
+    """The agent's state. With `tokens`, a request needs one that may write its "keys" or "sessions"."""
 
-    def __init__(self, token: str = "") -> None:
-        self.token = token
+    def __init__(self, tokens: Mapping[str, Container[str]] | None = None) -> None:
+        self.tokens = tokens
         self.rows: dict[str, Row] = {}
         self.index = 1
         self.changed = asyncio.Condition()
@@ -33,11 +33,12 @@ class Agent:
         self.jobs: set[asyncio.Task[None]] = set()
 
     async def read(self, request: web.Request) -> web.Response:
-        """Handle GET /v1/kv/KEY. ?recurse reads a prefix, and ?index=N blocks until a newer change."""
+        """Handle GET /v1/kv/KEY. ?recurse or ?keys reads a prefix, and ?index=N waits for a change."""
         key, after = request.match_info["key"], int(request.query.get("index", "0"))
-        if not self._is_authorized(request):  # a denied prefix looks empty
-            status = 404 if "recurse" in request.query else 403
-            return web.Response(status=status, text=_DENIED, headers={"X-Consul-Index": "1"})
+        lists = "recurse" in request.query or "keys" in request.query
+        if not self._may(request, "keys"):  # a denied prefix looks empty
+            headers = {"X-Consul-Index": str(self.index)}
+            return web.Response(status=404 if lists else 403, text=_DENIED, headers=headers)
         wait_s = float(request.query.get("wait", f"{_WAIT_S}s").removesuffix("s"))
         async with self.changed:
             try:
@@ -48,18 +49,27 @@ class Agent:
             rows = [
                 row
                 for name, row in sorted(self.rows.items())
-                if name == key or ("recurse" in request.query and name.startswith(key))
+                if name == key or (lists and name.startswith(key))
             ]
             headers = {"X-Consul-Index": str(self.index)}
         if not rows:
             return web.Response(status=404, headers=headers)
-        return web.json_response(rows, headers=headers)
+        return web.json_response(
+            [row["Key"] for row in rows] if "keys" in request.query else rows, headers=headers
+        )
+
+    async def delete_tree(self, request: web.Request) -> web.Response:
+        """Handle DELETE /v1/kv/PREFIX?recurse."""
+        prefix = request.match_info["key"]
+        self._commit({key: row for key, row in self.rows.items() if not key.startswith(prefix)})
+        await self._notify()
+        return web.json_response(data=True)
 
     async def transact(self, request: web.Request) -> web.Response:
         """Handle PUT /v1/txn: apply all operations, or none with status 409."""
         after = dict(self.rows)
         results = []
-        if not self._is_authorized(request):
+        if not self._may(request, "keys"):
             errors = [{"OpIndex": 0, "What": f"{_DENIED}: token lacks permission 'key:write'"}]
             return web.json_response({"Results": None, "Errors": errors}, status=409)
         for position, operation in enumerate(await request.json()):
@@ -75,7 +85,7 @@ class Agent:
     async def create_session(self, request: web.Request) -> web.Response:
         wanted: Mapping[str, str] = await request.json()
         assert (wanted["Behavior"], wanted["LockDelay"]) == ("delete", "1ms")  # it must be above 0
-        if not self._is_authorized(request):
+        if not self._may(request, "sessions"):
             return web.Response(status=403, text=_DENIED)
         id_, ttl_s = str(uuid4()), float(wanted["TTL"].removesuffix("s"))
         self._arm(id_, ttl_s)
@@ -90,8 +100,13 @@ class Agent:
         self._arm(id_, ttl_s)
         return web.json_response([{"ID": id_}])
 
-    def _is_authorized(self, request: web.Request) -> bool:
-        return request.headers.get("X-Consul-Token", "") == self.token
+    def _may(self, request: web.Request, what: str) -> bool:
+        if self.tokens is None:
+            return True
+        token = request.headers.get("X-Consul-Token", "")
+        if token and token not in self.tokens:
+            raise web.HTTPForbidden(text="ACL not found")
+        return what in self.tokens.get(token, ())
 
     def _apply(self, rows: dict[str, Row], wanted: Mapping[str, Any]) -> str | None:
         """Apply one operation to `rows`. Return the reason if its check fails."""
@@ -134,11 +149,12 @@ class Agent:
         job.add_done_callback(self.jobs.discard)
 
 
-def application(token: str = "") -> web.Application:
-    agent, app = Agent(token), web.Application(client_max_size=1 << 19)
+def application(tokens: Mapping[str, Container[str]] | None = None) -> web.Application:
+    agent, app = Agent(tokens), web.Application(client_max_size=1 << 19)
     app.add_routes(
         [
             web.get("/v1/kv/{key:.*}", agent.read),
+            web.delete("/v1/kv/{key:.*}", agent.delete_tree),
             web.put("/v1/txn", agent.transact),
             web.put("/v1/session/create", agent.create_session),
             web.put("/v1/session/renew/{id}", agent.renew_session),

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -29,6 +29,7 @@ _ZOOKEEPER_JAR: Final = Path("/usr/share/java/zookeeper.jar")
 _TLS_JAR: Final = _ZOOKEEPER_JAR.with_name("netty-codec.jar")
 """Needed for TLS; Debian's class path leaves it out."""
 _CONSUL: Final = os.environ.get("CONSUL", "")
+HAS_REAL_CONSUL: Final = bool(_CONSUL)
 _STAND_IN: Final = Path(__file__).with_name("consul_stand_in.py")
 _READY: Final = {"etcd": "serving client traffic", "consul": "Synced node info" if _CONSUL else ""}
 """The log line that shows readiness. Servers accept connections long before it."""
@@ -51,12 +52,69 @@ def running(kind: str, folder: Path, *, tls: Path | None = None) -> Iterator[str
 def started(kind: str, folder: Path, *, tls: Path | None = None) -> Iterator[Server]:
     folder.mkdir(parents=True, exist_ok=True)
     port = free_port()
-    with (folder / "log").open("wb") as log:
-        process = subprocess.Popen(command(kind, folder, HOST, port, tls=tls), stdout=log, stderr=log)
-    try:
+    with _process(command(kind, folder, HOST, port, tls=tls), folder) as process:
         is_up = _serves if kind == "zk" and tls is None else _accepts
         _wait(process, partial(is_up, port), folder / "log", _READY.get(kind, ""))
         yield Server(f"{kind}://{HOST}:{port}", process)
+
+
+@contextmanager
+def configured(kind: str, folder: Path, *options: str) -> Iterator[str]:
+    """Run a plain etcd or real Consul with further command line options, and yield its URL."""
+    folder.mkdir(parents=True, exist_ok=True)
+    port = free_port()
+    with _process([*command(kind, folder, HOST, port), *options], folder) as process:
+        _wait(process, partial(_accepts, port), folder / "log", _READY[kind])
+        yield f"{kind}://{HOST}:{port}"
+
+
+@contextmanager
+def three(kind: str, folder: Path) -> Iterator[list[Server]]:
+    """Run a cluster of three real servers, which may not have a leader yet."""
+    ports = [(free_port(), free_port(), free_port()) for _ in range(3)]
+    with ExitStack() as stack:
+        servers = []
+        for number, (port, *_) in enumerate(ports):
+            (own := folder / str(number)).mkdir(parents=True)
+            process = stack.enter_context(_process(_member(kind, own, number, ports), own))
+            servers.append(Server(f"{kind}://{HOST}:{port}", process))
+        for number, server in enumerate(servers):
+            is_up = partial(_serves if kind == "zk" else _accepts, ports[number][0])
+            _wait(server.process, is_up, folder / str(number) / "log", _READY.get(kind, ""))
+        yield servers
+
+
+def _member(kind: str, folder: Path, number: int, ports: list[tuple[int, int, int]]) -> list[str]:
+    """Return the command line of one of several servers, given each one's client port and two peer ports."""
+    port, peer, gossip = ports[number]
+    alone = command(kind, folder, HOST, port)
+    if kind == "etcd":  # the last of two equal options counts
+        url = f"http://{HOST}:{peer}"
+        members = ",".join(f"s{n}=http://{HOST}:{each[1]}" for n, each in enumerate(ports))
+        peers = (f"--listen-peer-urls={url}", f"--initial-advertise-peer-urls={url}")
+        return [*alone, f"--name=s{number}", *peers, f"--initial-cluster={members}"]
+    if kind == "zk":
+        (folder / "data").mkdir()
+        (folder / "data/myid").write_text(str(number))
+        with (folder / "zoo.cfg").open("a") as config:
+            config.write("initLimit=60\nsyncLimit=10\n")
+            config.writelines(f"server.{n}={HOST}:{each[1]}:{each[2]}\n" for n, each in enumerate(ports))
+        return alone
+    return [
+        *(each for each in alone if each != "-dev"),
+        *("-server", "-bootstrap-expect=3", f"-node=s{number}", f"-data-dir={folder}/data"),
+        *(f"-server-port={peer}", f"-serf-lan-port={gossip}", "-hcl=performance { raft_multiplier = 2 }"),
+        *(f"-retry-join={HOST}:{each[2]}" for each in ports),
+        "-retry-interval=1s",
+    ]
+
+
+@contextmanager
+def _process(argv: list[str], folder: Path) -> Iterator[subprocess.Popen[bytes]]:
+    with (folder / "log").open("wb") as log:
+        process = subprocess.Popen(argv, stdout=log, stderr=log)
+    try:
+        yield process
     finally:
         process.kill()
         process.wait()

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import re
 import signal
 import sys
-from base64 import b64encode
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, suppress
 from pathlib import Path
 
-import aiohttp
 import pytest
-from aiohttp.test_utils import TestServer
+from tests.kv.administration import ask_etcd, delete_tree
 from tests.kv.certificates import write_certificates
-from tests.kv.consul_stand_in import application
 from tests.kv.host import Host, create
 from tests.kv.servers import HOST, KINDS, pause, running, started
 from tests.ports import free_port
@@ -29,6 +25,7 @@ from swarmnet.core.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from swarmnet.worker.network.kvstore.stores import connection
 from swarmnet.worker.network.kvstore.stores import open as open_module
 from swarmnet.worker.network.kvstore.stores.address import parse
 from swarmnet.worker.network.kvstore.stores.open import check_client, open_store
@@ -36,7 +33,7 @@ from swarmnet.worker.network.kvstore.stores.store import ABSENT, MAX_VALUE_BYTES
 
 SHORT_TTL_S = 2.0
 """The TTL of a lease that a test lets expire. All other leases outlast any pause of a busy machine."""
-_REJECTED = "(?i:certificate|alert|disconnected|closed|reset)"
+_REJECTED = "denied access: .*certificate|the server closed the connection"
 """The various errors with which servers reject a client certificate after the handshake."""
 
 
@@ -49,8 +46,7 @@ def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 @pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lengthen the call timeout: on a busy machine etcd can take seconds to check a password."""
-    for name in ("etcd", "consul", "zookeeper"):
-        monkeypatch.setattr(f"swarmnet.worker.network.kvstore.stores.{name}.CALL_S", TIMEOUT_S)
+    monkeypatch.setattr(connection, "CALL_S", TIMEOUT_S)
 
 
 def client(url: str) -> KeyValueStore:
@@ -118,6 +114,35 @@ async def test_watch_yields_all_entries_and_then_changes(store: KeyValueStore) -
                 break
 
 
+@pytest.mark.parametrize("written_back", ["at once", "later"])
+async def test_watch_and_writes_outlast_the_deletion_of_the_whole_prefix(
+    url: str, store: KeyValueStore, written_back: str
+) -> None:
+    top, lease = f"gone-{written_back[0]}", await store.grant(TIMEOUT_S)
+    root = f"{top}/swarmnet/1/"
+    leases = {f"{root}networks": "", f"{root}endpoints/blue/1": "", f"{root}present/1": lease}
+    known: dict[str, Entry | None] = {}
+
+    async def write(value: bytes) -> dict[str, Entry | None]:
+        return {
+            key: Entry(value, await store.put(key, value, expect=ABSENT, lease=held) or 0)
+            for key, held in leases.items()
+        }
+
+    async def watch_until(wanted: dict[str, Entry | None]) -> None:
+        while known != wanted:
+            known.update((await anext(seen)).entries)
+
+    async with asyncio.timeout(TIMEOUT_S), aclosing(store.watch(root)) as seen:
+        assert not (await anext(seen)).entries
+        for value in (b"1", b"2", b"3"):
+            await watch_until(await write(value))
+            await delete_tree(url, top)
+            if written_back == "later":
+                await watch_until(dict.fromkeys(leases))
+    assert await store.keep(lease)
+
+
 async def test_leased_key_can_be_taken_over_and_expires_with_its_lease(url: str) -> None:
     before, after, observer = (client(url) for _ in range(3))
     try:
@@ -178,18 +203,16 @@ async def test_slow_or_dead_store_raises_errors_and_ends_watches(
         store = client(server.url)
         seen = store.watch("x/")
         assert (await anext(seen)).whole
-        client_module = sys.modules[type(store).__module__]
         with monkeypatch.context() as patch:
-            patch.setattr(client_module, "CALL_S", 0.2)
+            patch.setattr(connection, "CALL_S", 0.2)
             pause(server)
+            with pytest.raises(OutcomeUnknown, match="did not answer in time"):
+                await store.put("x/a", b"1", expect=ABSENT)
             with pytest.raises(Unavailable, match=r"cannot reach the cluster .*: no answer within 0.2 s"):
                 await store.get("x/a")
-            if kind != "zk":  # whose client reads before it writes
-                with pytest.raises(OutcomeUnknown, match="did not answer in time"):
-                    await store.put("x/a", b"1", expect=ABSENT)
             server.process.send_signal(signal.SIGCONT)
         assert await store.put("x/b", b"1", expect=ABSENT)
-        monkeypatch.setattr(client_module, "CALL_S", 1)
+        monkeypatch.setattr(connection, "CALL_S", 1)
     try:
         with pytest.raises(Unavailable, match="cannot reach the cluster store at"):
             async for _ in seen:
@@ -216,60 +239,10 @@ async def test_compaction_ends_a_watch_and_a_new_watch_catches_up(tmp_path: Path
             await store.close()
 
 
-async def ask_etcd(url: str, what: str, **fields: object) -> None:
-    """Call etcd's JSON gateway, for operations that the client does not have."""
-    where = f"{url.replace('etcd', 'http', 1)}/v3/{what}"
-    async with aiohttp.ClientSession() as session, session.post(where, json=fields) as answer:
-        assert answer.status == 200, await answer.text()
-
-
-@asynccontextmanager
-async def guarded(kind: str, folder: Path) -> AsyncIterator[str]:
-    """Run a store that allows only user `net` with password `right` to access `net/`."""
-    if kind == "consul":
-        async with TestServer(application("right")) as server:
-            yield f"consul://{server.host}:{server.port}"
-        return
-    with running(kind, folder) as url:
-        if kind == "etcd":
-            start, end = (b64encode(each).decode() for each in (b"net/", b"net0"))
-            await ask_etcd(url, "auth/role/add", name="net")
-            allowed = {"permType": "READWRITE", "key": start, "range_end": end}
-            await ask_etcd(url, "auth/role/grant", name="net", perm=allowed)
-            for user, role in (("root", "root"), ("net", "net")):
-                await ask_etcd(url, "auth/user/add", name=user, password="right")
-                await ask_etcd(url, "auth/user/grant", user=user, role=role)
-            await ask_etcd(url, "auth/enable")
-        yield url  # in ZooKeeper, a key belongs to its creator
-
-
-@pytest.mark.parametrize("kind", KINDS)
-async def test_store_requires_the_right_password(tmp_path: Path, kind: str) -> None:
-    async with guarded(kind, tmp_path / kind) as url:
-        stores = {}
-        for password in ("right", "wrong"):
-            (tmp_path / password).write_text(f"{password}\n")
-            options = ("kv.user=net", f"kv.passwordfile={tmp_path}/{password}", "kv.path=net")
-            stores[password] = open_store(parse(url, options))
-        try:
-            right, wrong = stores.values()
-            version = await right.put("net/a", b"1", expect=ABSENT, lease=await right.grant(15))
-            assert await right.get("net/a") == Entry(b"1", version or 0)
-            assert (await anext(right.watch("net/"))).entries == {"net/a": Entry(b"1", version or 0)}
-            for asked in (wrong.get("net/a"), wrong.put("net/b", b"1", expect=ABSENT)):
-                with pytest.raises(Unavailable, match=r"cannot reach the cluster store.*(?i:auth|denied)"):
-                    await asked
-        finally:
-            for store in stores.values():
-                await store.close()
-
-
 async def test_client_fails_over_to_another_server(url: str) -> None:
     kind, _, alive = url.partition("://")
     store = client(f"{kind}://{HOST}:{free_port()},{alive}")
     try:
-        with suppress(Unavailable):  # the dead server was tried first
-            await store.get("x/a")
         assert await store.get("x/a") is None
     finally:
         await store.close()
@@ -285,7 +258,7 @@ async def test_failover_ends_a_watch_with_an_error(
         seen = store.watch("x/")
         assert (await anext(seen)).whole
         watching = asyncio.create_task(anext(seen))  # type: ignore[arg-type]
-        monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", 0.2)
+        monkeypatch.setattr(connection, "CALL_S", 0.2)
         pause(server)
         with pytest.raises(Unavailable):
             await store.get("x/a")
@@ -297,13 +270,23 @@ async def test_failover_ends_a_watch_with_an_error(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_missing_client_library_error_names_the_extra(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_client_library_error_fits_the_installation(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hint(*installed: str) -> str:
+        monkeypatch.setattr(open_module, "find_spec", lambda name: name if name in installed else None)
+        with pytest.raises(FailedPrecondition, match=f"{kind}:// is not installed") as refused:
+            check_client(parse(f"{kind}://{HOST}", ()))
+        return refused.value.hint
+
     extra = {"zk": "zookeeper"}.get(kind, kind)
     check_client(parse(f"{kind}://{HOST}", ()))
-    monkeypatch.setattr(open_module, "find_spec", lambda _: None)
-    with pytest.raises(FailedPrecondition, match=f"{kind}:// is not installed") as refused:
-        check_client(parse(f"{kind}://{HOST}", ()))
-    assert refused.value.hint == f"pip install 'swarmnet[{extra}]'"
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    monkeypatch.setattr(sys, "executable", "/venv/bin/python")
+    assert hint("pip") == f"/venv/bin/python -m pip install 'swarmnet[{extra}]'"
+    assert f"uv pip install --python /venv/bin/python 'swarmnet[{extra}]'" in hint()
+    (tmp_path / "sbom.cdx.json").touch()
+    assert hint().endswith("Reinstall the package.")
 
 
 async def _put_until_nothing_is_sent(store: KeyValueStore) -> None:
@@ -330,7 +313,6 @@ async def test_write_in_flight_when_the_store_dies_has_an_unknown_outcome(tmp_pa
         await store.close()
 
 
-@pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket")  # kazoo leaves those that fail to the collector
 @pytest.mark.parametrize("kind", KINDS)
 async def test_tls_authenticates_both_store_and_client(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
@@ -342,7 +324,7 @@ async def test_tls_authenticates_both_store_and_client(
     with running(kind, tmp_path / kind, tls=ours) as url:
         for files, reason in (
             ({"cacert": ours, "cert": ours, "key": ours}, ""),
-            ({"cacert": theirs, "cert": ours, "key": ours}, "certificate"),
+            ({"cacert": theirs, "cert": ours, "key": ours}, "cannot verify the certificate of .* server"),
             ({"cacert": ours, "cert": theirs, "key": theirs}, _REJECTED),
             ({"cacert": ours}, _REJECTED),
         ):
@@ -353,19 +335,18 @@ async def test_tls_authenticates_both_store_and_client(
             try:
                 if reason:
                     message = await _refusal(store, monkeypatch)
-                    assert re.search(f"cannot reach the cluster store at .*{reason}", message), message
+                    assert re.search(reason, message), message
                 else:  # a Java server's first handshake is slow
-                    monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", TIMEOUT_S)
+                    monkeypatch.setattr(connection, "CALL_S", TIMEOUT_S)
                     assert await store.put("a", b"1", expect=ABSENT)
             finally:
                 await store.close()
-    gc.collect()
 
 
 async def _refusal(store: KeyValueStore, monkeypatch: pytest.MonkeyPatch) -> str:
     """Return the connection error, retrying with longer timeouts while it is only a timeout."""
     for timeout_s in (1.0, 5.0, TIMEOUT_S):
-        monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", timeout_s)
+        monkeypatch.setattr(connection, "CALL_S", timeout_s)
         with pytest.raises(Unavailable) as caught:
             await store.get("a")
         if "no answer within" not in str(caught.value):

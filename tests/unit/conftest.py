@@ -65,7 +65,7 @@ _TIMEOUTS: Final = {
     "worker.network.dns.forwarder": "TIMEOUT_S",
     "worker.network.dns.server": "_IDLE_S",
     "worker.network.gossip.syncs": "SYNC_TIMEOUT_S",
-    "worker.network.kvstore.stores.consul": "CALL_S",
+    "worker.network.kvstore.stores.connection": "CALL_S",
     "worker.network.policy.archive": "_CLOSE_S",
     "worker.node": "JOIN_TIMEOUT_S",
     "worker.orchestrator.docker.data_root": "_TIMEOUT_S",

@@ -1,4 +1,4 @@
-"""Failures that other programs report only as text: the Docker engine, etcd and gRPC."""
+"""Failures that other programs report only as text: the Docker engine, etcd, Consul, gRPC and OpenSSL."""
 
 from __future__ import annotations
 
@@ -11,6 +11,14 @@ _RETRY_TEXTS_0_5: Final = (
     "the swarm network is not ready",
     "Then start the container again; one that ran before and has a restart policy starts by itself",
 )
+
+
+def consul_denied(text: str) -> bool:
+    return "Permission denied" in text
+
+
+def consul_token_unknown(text: str) -> bool:
+    return "ACL not found" in text
 
 
 def docker_failed_in_driver(error: str, plugins: Iterable[str]) -> bool:
@@ -33,9 +41,30 @@ def etcd_lease_expired(details: str) -> bool:
     return "requested lease not found" in details
 
 
+def etcd_needs_user(details: str) -> bool:
+    return "user name is empty" in details
+
+
+def etcd_out_of_space(details: str) -> bool:
+    return "database space exceeded" in details
+
+
+def etcd_permission_denied(details: str) -> bool:
+    return "etcdserver: permission denied" in details
+
+
+def etcd_wrong_password(details: str) -> bool:
+    return "authentication failed" in details
+
+
 def etcd_token_expired(details: str) -> bool:
     return "invalid auth token" in details or "revision of auth store is old" in details
 
 
 def grpc_never_connected(details: str) -> bool:
     return "failed to connect to all addresses" in details
+
+
+def tls_peer_rejected_certificate(reason: str) -> bool:
+    """Report whether OpenSSL's reason, such as TLSV1_ALERT_UNKNOWN_CA, is an alert about our certificate."""
+    return "_ALERT_" in reason and ("CERTIFICATE" in reason or reason.endswith("UNKNOWN_CA"))

@@ -26,7 +26,8 @@ async def servers(status: int, body: str) -> AsyncIterator[tuple[Consul, Consul,
     asked: list[str] = []
 
     async def answer(request: web.Request) -> web.Response:
-        asked.append(request.path)
+        if request.path != "/v1/status/leader":  # the probe before each connection
+            asked.append(request.path)
         return web.Response(status=status, text=body)
 
     failing = web.Application()

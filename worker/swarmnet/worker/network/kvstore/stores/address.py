@@ -2,51 +2,32 @@
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text import hostport
-from swarmnet.core.text.saved_text import first_line
+from swarmnet.worker.network.kvstore.stores.credentials import (
+    CA,
+    CERTIFICATE,
+    KEY,
+    PASSWORD,
+    Credentials,
+    PasswordFile,
+    Tls,
+    read_file,
+)
 
 PORTS: Final = {"etcd": 2379, "zk": 2181, "consul": 8500}
-_CA, _CERTIFICATE, _KEY = "kv.cacertfile", "kv.certfile", "kv.keyfile"
-_USER, _PASSWORD, _PATH = "kv.user", "kv.passwordfile", "kv.path"
+_USER, _PATH = "kv.user", "kv.path"
 _TTL: Final = "discovery.ttl"
-OPTIONS: Final = (_CA, _CERTIFICATE, _KEY, _USER, _PASSWORD, _PATH, _TTL)
+OPTIONS: Final = (CA, CERTIFICATE, KEY, _USER, PASSWORD, _PATH, _TTL)
 """The accepted options: docker's, plus a user name and password."""
 _TTL_S: Final = 15.0
 SHORTEST_TTL_S: Final = {"etcd": 2, "zk": 4, "consul": 10}
 _LONGEST_TTL_S: Final = 600
-
-
-@dataclass(frozen=True, slots=True)
-class Tls:
-    """The PEM files for TLS to the store. The certificate and key are None without a client certificate."""
-
-    root_file: Path
-    certificate_file: Path | None = None
-    key_file: Path | None = None
-
-    def context(self) -> ssl.SSLContext:
-        """Return a client TLS context. Raise InvalidArgument for an invalid certificate or a wrong key."""
-        try:
-            context = ssl.create_default_context(cafile=self.root_file)
-            # Set since Python 3.13. It refuses roots without a key usage extension, as `openssl req -x509`
-            # makes them: an upgrade would cut this host from its store. All else is still checked.
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-            if self.certificate_file is not None:
-                context.load_cert_chain(self.certificate_file, self.key_file, password=b"")
-        except ssl.SSLError as error:
-            raise InvalidArgument(
-                f"the TLS files for the cluster store cannot be used: {error.reason or error}",
-                hint=f"{_CA}, {_CERTIFICATE} and {_KEY} are PEM files; the key has no password.",
-            ) from None
-        return context
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +42,7 @@ class StoreAddress:
     prefix: str
     tls: Tls | None = None
     user: str = ""
-    password: SecretBytes = field(default_factory=lambda: SecretBytes(b""))
+    password_file: PasswordFile | None = None
     ttl_s: float = _TTL_S
 
     def __str__(self) -> str:
@@ -71,6 +52,20 @@ class StoreAddress:
     def has_client_certificate(self) -> bool:
         """True if the connection uses TLS with a client certificate."""
         return self.tls is not None and self.tls.certificate_file is not None
+
+    @property
+    def key_prefix(self) -> str:
+        """The start of all keys of all formats, on which a host needs its permissions."""
+        return f"{self.prefix}/swarmnet/".lstrip("/")
+
+    @property
+    def password_path(self) -> str:
+        return str(self.password_file.path) if self.password_file is not None else ""
+
+    def load_credentials(self) -> Credentials:
+        """Read the credential files as they are now. Raise InvalidArgument for an unusable one."""
+        passwords = self.password_file.load() if self.password_file is not None else ()
+        return Credentials(self.tls.load() if self.tls is not None else None, passwords)
 
 
 def parse(url: str, options: Sequence[str]) -> StoreAddress:
@@ -89,13 +84,14 @@ def parse(url: str, options: Sequence[str]) -> StoreAddress:
     prefix = (path or given.get(_PATH, "")).strip("/")
     if any(not part or part in (".", "..") for part in prefix.split("/")) and prefix:
         raise InvalidArgument(f"invalid prefix {prefix!r} of the cluster store", hint="Example: prod/net")
-    user, password = given.get(_USER, ""), _read(given, _PASSWORD)
+    user = given.get(_USER, "")
+    password_file = PasswordFile.open(Path(given[PASSWORD]).absolute()) if PASSWORD in given else None
+    password = password_file is not None and len(password_file.at_start) > 0
     if bool(user) != bool(password) and not (password and kind == "consul"):  # a Consul token needs no user
         raise InvalidArgument(
-            f"{_USER} and {_PASSWORD} must be given together", hint="The password is the file's first line."
+            f"{_USER} and {PASSWORD} must be given together", hint="The password is the file's first line."
         )
-    secret = SecretBytes(first_line(password or b""))
-    return StoreAddress(kind, servers, prefix, _tls(given), user, secret, _ttl(given, kind))
+    return StoreAddress(kind, servers, prefix, _tls(given), user, password_file, _ttl(given, kind))
 
 
 def _parse_options(options: Sequence[str]) -> dict[str, str]:
@@ -112,12 +108,12 @@ def _parse_options(options: Sequence[str]) -> dict[str, str]:
 
 
 def _tls(given: Mapping[str, str]) -> Tls | None:
-    root, certificate, key = (_file(given, name) for name in (_CA, _CERTIFICATE, _KEY))
+    root, certificate, key = (_file(given, name) for name in (CA, CERTIFICATE, KEY))
     if root is None and certificate is None and key is None:
         return None
     if root is None or (certificate is None) != (key is None):
         raise InvalidArgument(
-            f"TLS to the cluster store needs {_CA}, and {_CERTIFICATE} and {_KEY} together",
+            f"TLS to the cluster store needs {CA}, and {CERTIFICATE} and {KEY} together",
             hint="Without a root certificate the store cannot be authenticated.",
         )
     tls = Tls(root, certificate, key)
@@ -127,18 +123,10 @@ def _tls(given: Mapping[str, str]) -> Tls | None:
 
 def _file(given: Mapping[str, str], name: str) -> Path | None:
     """Return the absolute path that a file option names, which must be readable; None if unset."""
-    return Path(given[name]).absolute() if _read(given, name) is not None else None
-
-
-def _read(given: Mapping[str, str], name: str) -> bytes | None:
     if name not in given:
         return None
-    try:
-        return Path(given[name]).read_bytes()
-    except OSError as error:
-        raise InvalidArgument(
-            f"cannot read {given[name]}: {error.strerror}", hint=f"Check the option {name}."
-        ) from None
+    read_file(Path(given[name]), name)
+    return Path(given[name]).absolute()
 
 
 def _ttl(given: Mapping[str, str], kind: str) -> float:

@@ -1,8 +1,9 @@
 """The interface of a cluster store client: get, compare-and-swap, watch and lease.
 
 Keys are paths without outer slashes ("swarmnet/1/networks"), and values are limited by MAX_VALUE_BYTES. Every
-write is a compare-and-swap. Each call ends within CALL_S. It raises Unavailable if the store is unreachable
-or rejects the client, and OutcomeUnknown if a write was sent but not confirmed.
+write is a compare-and-swap. Each request to a server ends within CALL_S. A call raises Unavailable if the
+store is unreachable or rejects the client, and OutcomeUnknown if a write was sent but not confirmed. Leases
+outlast both errors. `connection` has the rule by which all clients recover.
 """
 
 from __future__ import annotations
