@@ -7,10 +7,16 @@ from dataclasses import replace
 import pytest
 from tests.explore import plan as plans
 from tests.explore.actions.services import mount
+from tests.explore.driver.volumes import names, offers
 from tests.explore.model import copies
 from tests.explore.model.slots import Run, Slot
 from tests.explore.model.state import Inapplicable
 from tests.explore.test_model import ON_W1, rounds_of, steps_of
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.slots.volumes.copies import Copy
+from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
+from swarmnet.core.orchestrator.slots.volumes.outcomes import await_choice, await_reports
 
 DATA = mount("d")
 DATABASE = f"{DATA} --stateful"
@@ -66,3 +72,13 @@ def test_plans_await_no_task_that_may_wait_for_good(lines, refused):
     model = steps_of(f"service create sa {DATABASE}", *lines.split("; "))[-1].model
     with pytest.raises(Inapplicable):
         plans.after(model, refused)
+
+
+def test_node_that_has_not_reported_is_not_taken_for_a_copy_to_choose():
+    slot = SlotName("db", 1)
+    nodes = [types.Node(meta=types.Meta(id=each), hostname=each) for each in ("w1", "w2")]
+    both = [Copy("d", node, (), set(), ()) for node in nodes]
+    early = await_reports(slot, nodes[1:], both[:1]).reason
+    assert names(early, "volume choose", "w1", "w2")
+    assert offers(early) == "d on w1"
+    assert offers(await_choice(slot, both).reason) == "d on w1, w2"

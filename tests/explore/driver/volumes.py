@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -36,14 +36,21 @@ def remove(swarm: Swarm, volume: str) -> None:
         swarm.journal.removed.add(copy)
 
 
-def await_refusal(swarm: Swarm, invariant: str, name: str, running: int, *reason: str) -> None:
+def offers(text: str) -> str:
+    """Return the lists of copies to choose from. A message also names the nodes that have not reported."""
+    return " ".join(re.findall(r"choose among (.*?) with `swarmnet volume choose ", text))
+
+
+def await_refusal(
+    swarm: Swarm, invariant: str, name: str, running: int, *reason: str, part: Callable[[str], str] = str
+) -> None:
     """Wait until the service has that many processes, and a task without a node that names the reason."""
 
     def problems() -> list[str]:
         alive = [str(each) for each in swarm.journal.alive() if each.slot.service == name]
         require_none(invariant, [f"a task of {name} must wait, but it has {alive}"] * (len(alive) > running))
         messages = [each.message for each in tasks_of(swarm, name) if not each.node_id]
-        is_right = len(alive) == running and any(names(each, *reason) for each in messages)
+        is_right = len(alive) == running and any(names(part(each), *reason) for each in messages)
         return [] if is_right else [f"{name} has {alive}, and must wait for {reason}, but says {messages}"]
 
     waits.until_none(swarm, invariant, problems)
@@ -55,10 +62,10 @@ def choose(swarm: Swarm, name: str) -> int:
     hosts = [each.host for each in swarm.journal.runs() if each.volume == volume and each.writes]
     if len(set(hosts)) < 2:
         return 0
-    await_refusal(swarm, invariant, name, 0, "volume choose", *hosts)
+    await_refusal(swarm, invariant, name, 0, *hosts, part=offers)
     for command in ("status", f"service ps --no-trunc {name}"):
         result = swarm.attempt(*command.split())
-        is_shown = names(text := result.out + result.err, "volume choose", *hosts)
+        is_shown = names(offers(text := result.out + result.err), *hosts)
         require_none(invariant, [f"`{command}` does not list the copies: {text}"] * (not is_shown))
     swarm.command("volume", "choose", f"--node={hosts[-1]}", volume, f"{name}.1")
     return 1
