@@ -400,6 +400,21 @@ def test_stopped_slot_and_its_backup_wait_for_a_choice_after_a_restore(swarm):
     assert "does not wait" in swarm.run("volume choose --node=w1 data db.1", statuses=[1])
 
 
+def test_choice_of_a_node_that_has_not_reported_after_a_restore_does_not_deny_its_copy(swarm):
+    backup = move_after_backup(swarm, DB)
+    swarm.run("service scale -d db=0")
+    swarm.restore(backup)
+    swarm.starts.clear()
+    swarm.say_hello("w1", "w2")
+    assert "w3 may have newer data" in swarm.status()
+    refusal = swarm.run("volume choose --node=w3 data db.1", statuses=[1])
+    assert "node w3 has not reported its volumes" in refusal
+    assert "copies are on" not in refusal
+    swarm.say_hello("w3")
+    swarm.run("volume choose --node=w3 data db.1")
+    assert [each.node_id for each in swarm.starts] == ["node-w3"]
+
+
 def test_restored_constraint_does_not_return_a_database_to_its_stale_copy(swarm):
     swarm.create("db", DB, on("w1"))
     backup = swarm.state.freeze()()

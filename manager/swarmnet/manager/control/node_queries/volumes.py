@@ -132,6 +132,11 @@ def _check_choice(
             hint=f"Run `swarmnet service ps --no-trunc {task.spec.name}` to see its state.",
         )
     chosen = [each for each in found.choices if (each.name, each.node.meta.id) == (name, node.meta.id)]
+    if not chosen and node.volumes_awaited:  # the usual hint would point at copies that may be older
+        raise FailedPrecondition(
+            f"node {node.hostname} has not reported its volumes since the swarm was recovered",
+            hint="Choose again once it has connected; see `swarmnet node ls`.",
+        )
     if not chosen:
         raise FailedPrecondition(
             f"{request.slot} cannot use a volume {name} on node {node.hostname}",
