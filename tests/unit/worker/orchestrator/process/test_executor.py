@@ -281,18 +281,30 @@ async def test_secrets_and_configs_are_files_in_memory_and_nowhere_else(
     bench: Bench, mini: Path, image: str
 ) -> None:
     script = "ls -ln /run/secrets /run/configs; IFS= read -r x </run/secrets/password; echo ${#x}"
-    script += "; touch /run/secrets/x || echo kept"
-    bench.start("sh", "-c", script, image=image, blobs=BLOBS, user="0", **FILES)
-    await bench.reached(types.TASK_STATE_COMPLETE)
+    script += "; touch /run/secrets/x || echo kept; echo done; kill -STOP $$"
+    folder = taskdir.directory(bench.state_dir, TASK).path
+
+    def is_saved(state: bytes) -> bool:  # the shim tells the worker first, and then renames a file
+        return state in (folder / "status").read_bytes()
+
+    def leaks() -> list[Path]:
+        return [e for e in bench.state_dir.rglob("*") if e.is_file() and PASSWORD[:26] in e.read_bytes()]
+
+    bench.start("sh", "-c", script, image=image, grace_s=0, blobs=BLOBS, user="0", **FILES)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await until(lambda: "\ndone\n" in bench.log() and is_saved(b"running"))
     output = bench.log()
     assert f"-r-------- 1 0 0 {len(PASSWORD)} " in output
     assert "-r--r--r-- 1 7 8" in output
     assert f"\n{len(PASSWORD)}\n" in output
     assert "\nkept\n" in output
-    left = [
-        each for each in bench.state_dir.rglob("*") if each.is_file() and PASSWORD[:26] in each.read_bytes()
-    ]
-    assert left == []
+    assert image == "host" or (folder / "layer/upper/run").is_dir(), "the search covers the task's changes"
+    assert leaks() == []
+
+    assert await bench.backend.send_signal(TASK, signal.SIGKILL)
+    await bench.reached(types.TASK_STATE_FAILED)
+    await until(lambda: is_saved(b"ended") and not (folder / "layer").exists())
+    assert leaks() == []
 
 
 async def test_config_can_be_placed_in_an_image_but_not_on_the_host_root(bench: Bench, mini: Path) -> None:
