@@ -25,6 +25,10 @@ def test_database_waits_for_its_disk(tmp_path):
         lab.shutdown("w1")
         lab.boot("w1")
         eventually(lambda: "nothing is mounted on" in run_cli_on(lab, "m1", "status").out, "status says why")
+        (copied := mount_point / "first-file").touch()
+        eventually(
+            lambda: "files that are there" in run_cli_on(lab, "m1", "status").out, "it goes on waiting"
+        )
         lab.run("w1", mount).check_returncode()
         eventually(lambda: (disk / "starts").read_text() == "\n\n", "the database starts on its disk")
-        assert not any(mount_point.iterdir())
+        assert list(mount_point.iterdir()) == [copied]

@@ -1465,19 +1465,23 @@ class ExpectedData(_message.Message):
 
     MOUNT_FIELD_NUMBER: _builtins.int
     MOUNTED_FIELD_NUMBER: _builtins.int
+    MOUNTED_HERE_FIELD_NUMBER: _builtins.int
     mount: _builtins.int
     """index in ServiceSpec.mounts"""
     mounted: _builtins.bool
     """an empty local directory on which nothing is mounted does not count"""
+    mounted_here: _builtins.bool
+    """with `mounted`: nor does one with files, as this node had it mounted"""
     def __init__(
         self,
         *,
         mount: _builtins.int = ...,
         mounted: _builtins.bool = ...,
+        mounted_here: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mount", b"mount", "mounted", b"mounted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mount", b"mount", "mounted", b"mounted", "mounted_here", b"mounted_here"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

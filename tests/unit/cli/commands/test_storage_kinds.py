@@ -399,8 +399,19 @@ def test_worker_is_told_which_data_to_expect(swarm):
     swarm.create("db", DB, BIND.replace("target=/srv", "target=/mnt"))
     assert not swarm.processes("db")[0].expected_data
     swarm.run("service update -d --force db")
-    expected = [types.ExpectedData(mount=0), types.ExpectedData(mount=1, mounted=True)]
+    expected = [types.ExpectedData(mount=0), types.ExpectedData(mount=1, mounted=True, mounted_here=True)]
     assert list(swarm.processes("db")[0].expected_data) == expected
+
+
+@pytest.mark.parametrize("storage", [types.STORAGE_OWN_DISK, types.STORAGE_SHARED])
+def test_stateful_slot_insists_on_a_mount_only_where_it_has_seen_one(swarm, storage):
+    swarm.hosts["w1"].examine = lambda task: {0: storage}
+    swarm.create("db", "--stateful", BIND, on("w1"))
+    swarm.run("service update -d --force db")
+    assert [each.mounted_here for each in swarm.processes("db")[0].expected_data] == [True]
+    swarm.run("service update -d --constraint-rm=node.hostname==w1 --constraint-add=node.hostname==w2 db")
+    assert swarm.running_on("db") == ["w2"]  # which may be the file server
+    assert not any(each.mounted_here for each in swarm.processes("db")[0].expected_data)
 
 
 @pytest.mark.parametrize("mount", [BIND, BOUND, WRITE])

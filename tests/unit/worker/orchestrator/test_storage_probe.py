@@ -120,6 +120,16 @@ async def test_expected_file_system_is_no_bare_mount_point(probe, tmp_path):
     assert not await missing(probe, bind(folder), mounted=True)
 
 
+async def test_files_do_not_stand_in_for_a_file_system_that_this_node_had_mounted(probe, tmp_path):
+    (folder := tmp_path / "mount-point").mkdir()
+    (folder / "first-file").touch()
+    problem = await missing(probe, bind(folder), mounted=True, mounted_here=True)
+    assert "nothing is mounted on" in problem
+    assert "To start on the files that are there, run `swarmnet volume choose --empty" in problem
+    for path in "/x/nas/db", "/x/nas/cache":
+        assert not await missing(probe, bind(path), mounted=True, mounted_here=True)
+
+
 def test_location_is_equal_for_the_same_data_and_has_no_password():
     def server(address, more=""):
         return location_of(volume(type="cifs", device="//nas/db", o=f"addr={address}{more}"))

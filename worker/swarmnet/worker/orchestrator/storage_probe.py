@@ -58,17 +58,22 @@ class StorageProbe:
         """Describe data that the managers expect a new task to find, and that is not here, or return ""."""
         for expected in spec.expected_data:
             mount = spec.service_spec.mounts[expected.mount]
-            backing = await self._backing(spec.task_id, mount)
+            backing, choice = await self._backing(spec.task_id, mount), "without the data"
             if backing is None:
                 problem = f"volume {mount.source} is not on this node"
-            elif expected.mounted and await self._is_bare_mount_point(backing):
+            # Only if it is empty, because a file server has its export on its own disk.
+            elif expected.mounted and await self._is_local(backing, _is_empty_directory):
                 problem = f"nothing is mounted on {backing.path}, which is an empty local directory"
+            elif expected.mounted_here and await self._is_local(backing, os.path.isdir):
+                # Only the operator knows when a copy into the mount point is complete.
+                problem = f"nothing is mounted on {backing.path}, which is a local directory with files"
+                choice = "on the files that are there"
             else:
                 continue
             if not spec.service_spec.stateful:
                 return problem
             command = accept_command(spec.name, mount.source, spec.node_id)
-            return f"{problem}. Mount it. To start without the data, run `{command}`"
+            return f"{problem}. Mount it. To start {choice}, run `{command}`"
         return ""
 
     async def oldest_change(self, name: str, *, docker: bool) -> float | None:
@@ -76,12 +81,10 @@ class StorageProbe:
         backing = await self._find_volume(name, docker)
         return await self._threads.run(_oldest_change, backing.path) if backing and backing.path else None
 
-    async def _is_bare_mount_point(self, backing: Backing) -> bool:
-        """Report whether a directory is local and empty. A file server has its export on its own disk."""
+    async def _is_local(self, backing: Backing, test: Callable[[Path], bool]) -> bool:
+        """Report whether a path is local, is no mount point, and passes a test that may block."""
         is_own = (await self._classify(backing)).storage == types.STORAGE_OWN
-        return (
-            is_own and bool(backing.path) and await self._threads.run(_is_empty_directory, Path(backing.path))
-        )
+        return is_own and bool(backing.path) and await self._threads.run(test, Path(backing.path))
 
     async def _backing(self, task_id: str, mount: types.Mount) -> Backing | None:
         declared = declared_backing(mount)

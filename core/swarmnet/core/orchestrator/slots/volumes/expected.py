@@ -44,7 +44,8 @@ def _known_data(seeker: Seeker, assigned: types.Task, node: types.Node) -> Itera
             continue
         mount = mount_on(declared, assigned, node)
         if _was_mounted(seeker, mount, node):
-            yield types.ExpectedData(mount=index, mounted=True)
+            is_strict = seeker.spec.stateful and _was_mounted_here(seeker, mount, node)
+            yield types.ExpectedData(mount=index, mounted=True, mounted_here=is_strict)
         elif is_local_volume(declared) and _has_own_data(seeker, mount.source, node):
             yield types.ExpectedData(mount=index)
 
@@ -61,6 +62,16 @@ def _was_mounted(seeker: Seeker, mount: types.Mount, node: types.Node) -> bool:
         (record for record in here if record.storage == types.STORAGE_OWN_DISK),
     )
     return any(user.service == seeker.spec.name for record in records for user in record.users)
+
+
+def _was_mounted_here(seeker: Seeker, mount: types.Mount, node: types.Node) -> bool:
+    """Report whether this node had a file system there, so that local files can only be a copy."""
+    return any(
+        user.service == seeker.spec.name
+        for record in seeker.homes.reports.mounts.on(location_of(mount), node.meta.id)
+        if record.storage in (types.STORAGE_OWN_DISK, types.STORAGE_SHARED)
+        for user in record.users
+    )
 
 
 def _has_own_data(seeker: Seeker, name: str, node: types.Node) -> bool:
