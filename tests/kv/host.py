@@ -13,12 +13,17 @@ from tests.waiting import until_notified
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import shared_pb2 as shared
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
+from swarmnet.worker.attach.store import StoreLeases
+from swarmnet.worker.network.kvstore.discovery import StoreDiscovery
 from swarmnet.worker.network.kvstore.keyring import Keyring
 from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints
 from swarmnet.worker.network.kvstore.presence import Presence
-from swarmnet.worker.network.kvstore.reaper import Reaper
+from swarmnet.worker.network.kvstore.reaper import expire_hosts
+from swarmnet.worker.network.kvstore.registration import Registration
 from swarmnet.worker.network.kvstore.registry import Registry
+from swarmnet.worker.network.kvstore.repair import Repair
 from swarmnet.worker.network.kvstore.service import StoreModeService
 from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
 from swarmnet.worker.orchestrator.store_processes import LocalDispatcher
@@ -35,14 +40,26 @@ class Host:
         prefix: str = "here",
         sealing: tuple[SecretBytes, ...] = (),
         ttl_s: float = 0.1,
+        has_address: bool = True,
     ) -> None:
         folder.mkdir(exist_ok=True)
-        self.registry = Registry(store, prefix, folder / "memory", self._changed)
+        self.registry = Registry(store, prefix, folder, sealing, self._changed)
         self.registry.load()
-        described = shared.SharedHost(hostname=f"h{number}", data_path_address=f"192.0.2.{number}")
-        self.presence = Presence(self.registry, store, described, ttl_s=ttl_s)
+        described = shared.SharedHost(
+            hostname=f"h{number}", data_path_address=f"192.0.2.{number}", pair_key=new_public_key()
+        )
+        registration = Registration(self.registry, described, ttl_s, has_address=has_address)
+        self.presence = Presence(self.registry, registration, store, ttl_s, self._changed)
         self.held: set[str] = set()
-        self.endpoints = LocalEndpoints(self.registry, self._changed, self.held.__contains__, lambda _: None)
+        self.endpoints = LocalEndpoints(
+            self.registry,
+            registration,
+            self._changed,
+            self.held.__contains__,
+            lambda _: self.presence.check(),
+        )
+        self.leases = StoreLeases(self.registry, self.presence, self.endpoints)
+        self.discovery = StoreDiscovery(self.registry)
         self.keyring = Keyring(self.registry, sealing, lambda: self.presence.lease)
         no_encryption_reason = "" if sealing else "the test has no keys"
         self.service = StoreModeService(
@@ -57,7 +74,9 @@ class Host:
                 self.registry.keep_saved(),
                 self.presence.run(),
                 self.endpoints.run(),
-                Reaper(self.registry).run(),
+                self.presence.keep_lease(),
+                Repair(self.registry).run(),
+                expire_hosts(self.registry),
                 self.keyring.run(),
             )
         ]
@@ -85,8 +104,13 @@ class Host:
     def _changed(self) -> None:
         if hasattr(self, "_updated"):
             self._updated.set()
+            self.presence.wake()
             self.endpoints.wake()
             self.keyring.wake()
+
+
+def new_public_key() -> bytes:
+    return PairKey(SecretBytes(secrets.token_bytes(32))).public
 
 
 async def create(host: Host, name: str, *options: str, subnet: str = "") -> str:

@@ -18,6 +18,15 @@ DESTRUCTIVE: Final = re.compile(
 )
 
 REVIEWED: Final = {
+    # Store mode
+    (
+        "worker/network/kvstore/registration.py",
+        "If this host's disk is a copy",
+    ): "The folder is only a cache. `node rm` refuses the other machine while it holds its lease.",
+    (
+        "worker/network/kvstore/local_endpoints.py",
+        "Run `swarmnet network inspect` to see the addresses",
+    ): "It frees only a silent host's addresses, which that host claims again if they are still free.",
     # Managers that cannot continue
     (
         "manager/raft/storage/disk.py",

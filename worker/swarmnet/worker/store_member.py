@@ -7,8 +7,10 @@ resolvers are the same as in swarm mode.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
+from importlib.metadata import version
 from typing import Final
 
 import structlog
@@ -18,19 +20,25 @@ from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import abilities
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.network.kvstore.records import is_command, is_container
+from swarmnet.host.system import own_address
 from swarmnet.worker import saved_state
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.mounts import Mounts
 from swarmnet.worker.attach.records import Records
 from swarmnet.worker.attach.store import StoreLeases, resume_process
 from swarmnet.worker.config import Config
+from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
 from swarmnet.worker.network.kvstore.assignment import network_assignment, sandbox_of
 from swarmnet.worker.network.kvstore.discovery import StoreDiscovery
 from swarmnet.worker.network.kvstore.keyring import Keyring
 from swarmnet.worker.network.kvstore.local_endpoints import PAUSE_S, LocalEndpoints
 from swarmnet.worker.network.kvstore.presence import Presence
-from swarmnet.worker.network.kvstore.reaper import Reaper
+from swarmnet.worker.network.kvstore.reaper import expire_hosts
+from swarmnet.worker.network.kvstore.registration import Registration
 from swarmnet.worker.network.kvstore.registry import Registry
+from swarmnet.worker.network.kvstore.repair import Repair
 from swarmnet.worker.network.kvstore.service import StoreModeService
 from swarmnet.worker.network.kvstore.stores.address import StoreAddress
 from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
@@ -57,24 +65,33 @@ class StoreModeMember:
         config: Config,
         address: StoreAddress,
         store: KeyValueStore,
-        datapath: Datapath,
+        make_datapath: Callable[[Config], Datapath],
         show_networks: ShowNetworks,
     ) -> None:
         self._show_networks = show_networks
+        pair_key = PairKeyFile(config.run_dir, config.state_dir).load()  # before the data path's ledger
+        datapath = make_datapath(config)
         self._address, self._store, self.datapath = address, store, datapath
         folder = config.state_dir / "cluster-store"
         folder.mkdir(mode=0o700, exist_ok=True)
-        self.registry = Registry(store, address.prefix, folder / "memory", self._store_changed)
+        self.registry = Registry(
+            store, address.prefix, folder, config.cluster_store_keys, self._store_changed
+        )
         self.registry.load()
-        self.presence = Presence(self.registry, store, _host_record(config), address.ttl_s)
-        self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_in_kernel, self.check)
+        has_address = own_address.is_local(config.data_path_advertise)
+        host = _host_record(config, pair_key)
+        registration = Registration(self.registry, host, address.ttl_s, has_address=has_address)
+        self.presence = Presence(self.registry, registration, store, address.ttl_s, self._store_changed)
+        self.endpoints = LocalEndpoints(
+            self.registry, registration, self._assign, self._is_in_kernel, self.check
+        )
         self._exits = ExitWatch(self.endpoints.end)
-        self._leases = StoreLeases(self.registry.host_id, self.endpoints)
+        self.leases = StoreLeases(self.registry, self.presence, self.endpoints)
         self._records = Records(config.containers, config.state_dir)
         self.attacher = Attacher(
             self._records,
             Mounts(config.containers),
-            self._leases,
+            self.leases,
             wake=self._wake,
             remove_sandbox=datapath.remove_sandbox,
         )
@@ -87,7 +104,7 @@ class StoreModeMember:
             report=self._report,
             notify=_log_notices,
             external=self.attacher,
-            pair_key=None,
+            pair_key=pair_key,
             on_change=lambda: None,
             look_up_images=False,
             ping=lambda: asyncio.sleep(0),  # there is no session, and no service's task to restart
@@ -109,17 +126,19 @@ class StoreModeMember:
         """Adopt the previous worker's endpoints and start up, even if the cluster store is unreachable."""
         await self.runtime.adopt()
         await self.datapath.prepare()
-        self.endpoints.resume(self._is_alive)
+        self.endpoints.resume(partial(self._is_alive, lease_ids=self.attacher.by_id().keys()))
         self._assign()
         self.runtime.run(
             self.failed,
             self.registry.watch(),
             self.registry.keep_saved(),
             self.presence.run(),
+            self.presence.keep_lease(),
             self.endpoints.run(),
             self.attacher.run(),
             self.keyring.run(),
-            Reaper(self.registry).run(),
+            Repair(self.registry).run(),
+            expire_hosts(self.registry),
             self._follow_store(),
             saved_state.watch(self._agent.replace_keys),
         )
@@ -152,6 +171,7 @@ class StoreModeMember:
 
     def _store_changed(self) -> None:
         self._changed_event.set()
+        self.presence.wake()
         self.endpoints.wake()
         self.keyring.wake()
 
@@ -170,30 +190,36 @@ class StoreModeMember:
     def _assign(self) -> None:
         """Give the reconcilers this host's networks and tasks, once the store has assigned its node index."""
         endpoints = self.endpoints.by_id
-        grants = self._leases.grants()
-        self._exits.watch({id_: endpoints[id_].pid for id_ in grants.endpoints})
+        grants = self.leases.grants()
+        self._exits.watch({id_: endpoints[id_].pid for id_ in grants.endpoints if endpoints[id_].pid})
         if not (host := self.presence.host).index:
             return
         network = network_assignment(self.registry.cache, host, endpoints.values(), self.keyring.of)
         commands = {
             id_: AssignedTask(each.task, each.name, sandbox_of(each), id_ not in self.endpoints.ending)
             for id_, each in endpoints.items()
-            if not each.pid
+            if is_command(each)
         }
+        self._show_networks([_attachable(each) for each in self.registry.cache.networks.networks])
         self.attacher.assign(grants)
         self._agent.assign((network, TaskAssignment(commands)))
         self.attachments.assigned(set(commands), set())
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
+        if (pair_keys := self.runtime.network.public_pair_keys()) is not None:
+            self.presence.publish_pair_keys(pair_keys)
         self.presence.report(keys.scopes)
-        leases = {id_ for id_, each in self.endpoints.by_id.items() if each.pid}
+        self.leases.publish(self.attacher.by_id())
+        leases = {id_ for id_, each in self.endpoints.by_id.items() if not is_command(each)}
         for id_ in (self.endpoints.ending | leases) & statuses.keys():
             if has_ended(statuses[id_]):
                 self.endpoints.remove(id_)
         self.endpoints.wake()  # the kernel may have released a removed endpoint
 
-    def _is_alive(self, endpoint: shared.SharedEndpoint) -> bool:
+    def _is_alive(self, endpoint: shared.SharedEndpoint, lease_ids: Container[str]) -> bool:
         id_ = endpoint.task.meta.id
+        if is_container(endpoint):
+            return id_ in lease_ids
         if endpoint.pid:
             sandbox = self.datapath.sandbox_namespace(id_)
             return resume_process(self.attacher, endpoint, sandbox, self._records.folder)
@@ -211,12 +237,22 @@ def _log_notices(notices: Iterable[dispatcher.NodeNotice]) -> None:
         log.warning("node event", action=each.action, network=each.network_id, reason=each.reason)
 
 
-def _host_record(config: Config) -> shared.SharedHost:
+def _attachable(network: types.Network) -> types.Network:
+    """Return a network as the runtimes see it. Without services, every network is for containers."""
+    shown = types.Network()
+    shown.CopyFrom(network)
+    shown.attachable = True
+    return shown
+
+
+def _host_record(config: Config, pair_key: PairKey) -> shared.SharedHost:
     return shared.SharedHost(
         hostname=config.hostname,
         data_path_address=config.data_path_advertise,
         data_path_udp=config.data_path_udp,
         path_probes=True,
+        version=version("swarmnet"),
+        pair_key=pair_key.public,
     )
 
 

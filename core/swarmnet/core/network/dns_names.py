@@ -18,9 +18,10 @@ from enum import IntEnum, auto
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Final, TypeAlias
 
+from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.balancing import HostPort
-from swarmnet.core.network.endpoints import Endpoint, with_ipv6
+from swarmnet.core.network.endpoints import MAX_NAMES_BYTES, Endpoint, with_ipv6
 
 Address: TypeAlias = IPv4Address | IPv6Address
 Backends: TypeAlias = Mapping[str, tuple[Address, ...]]
@@ -285,6 +286,15 @@ class View:
 def is_domain_name(name: str) -> bool:
     """Report whether a name without a trailing dot has DNS lengths and only letters, digits and `-_.`."""
     return len(name) <= _MAX_DOMAIN_LENGTH and _DOMAIN_NAME.fullmatch(name) is not None
+
+
+def check_names(names: Sequence[str]) -> None:
+    """Raise InvalidArgument unless an endpoint can have these DNS names."""
+    if sum(len(each) + 2 for each in names) > MAX_NAMES_BYTES or not all(map(is_domain_name, names)):
+        raise InvalidArgument(
+            "the endpoint's DNS names are invalid or too long",
+            hint=f"Use the characters a-z A-Z 0-9 _ . - and fewer than {MAX_NAMES_BYTES} in total.",
+        )
 
 
 def select_backends(endpoints: Collection[Endpoint], unconfirmed: Iterable[Endpoint]) -> Backends:

@@ -33,6 +33,7 @@ from swarmnet.core.errors import (
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
 from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses
+from swarmnet.core.network.dns_names import check_names
 from swarmnet.core.orchestrator.attached import (
     EXTERNAL_IMAGE,
     RUN_SPEC_FIELDS,
@@ -54,7 +55,6 @@ from swarmnet.manager.network.endpoint_keys import sign_endpoints
 from swarmnet.manager.network.endpoints import (
     NetworkFull,
     can_store_endpoints,
-    check_names,
     create_endpoint,
     not_attachable,
 )

@@ -7,9 +7,8 @@ from collections.abc import Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmScoped
-from swarmnet.core.network.dns_names import is_domain_name
-from swarmnet.core.network.endpoints import MAX_NAMES_BYTES
+from swarmnet.core.errors import FailedPrecondition, SwarmScoped
+from swarmnet.core.network.dns_names import check_names
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.network.allocator import AddressAllocator
@@ -18,15 +17,6 @@ from swarmnet.manager.network.endpoint_keys import sign_endpoints
 
 class NetworkFull(FailedPrecondition):
     """The error for a network without a free address."""
-
-
-def check_names(names: Sequence[str]) -> None:
-    """Raise InvalidArgument unless an endpoint can have these DNS names."""
-    if sum(len(each) + 2 for each in names) > MAX_NAMES_BYTES or not all(map(is_domain_name, names)):
-        raise InvalidArgument(
-            "the endpoint's DNS names are invalid or too long",
-            hint=f"Use the characters a-z A-Z 0-9 _ . - and fewer than {MAX_NAMES_BYTES} in total.",
-        )
 
 
 def can_store_endpoints(transaction: Transaction) -> bool:

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from swarmnet.api.v1 import dispatcher_pb2 as _dispatcher_pb2
 from swarmnet.api.v1 import types_pb2 as _types_pb2
 import builtins as _builtins
@@ -32,6 +33,10 @@ class SharedNetworks(_message.Message):
       names/NETWORK/NAME           SharedName: a claim to the name, made before the address claim and released after it
       keys/NETWORK                 SharedKeys, of an encrypted network
       keeper                       the id of the host that rotates the keys, bound to its lease
+
+    Since 0.8.0, a host gives each record that it writes about itself a `stamp`, which grows with every write. With a
+    key file it also appends a `tag` (core/network/kvstore/tags.py). core/network/kvstore/trust.py says which records
+    and which deletions a host believes.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -41,17 +46,30 @@ class SharedNetworks(_message.Message):
     LAST_NETWORK_INDEX_FIELD_NUMBER: _builtins.int
     NETWORKS_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
+    AUTHENTICATION_FIELD_NUMBER: _builtins.int
+    FREED_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """generated at initialization; distinguishes one cluster's data from another's"""
     revision: _builtins.int
     """counts changes; a store that lost changes has a lower revision"""
     last_network_index: _builtins.int
     """the most recently allocated index, as in Cluster"""
+    authentication: _builtins.str
+    """A random id, set once all hosts have the key file and tag their records. Hosts then ignore records without a valid
+    tag, and new key epochs use pair keys.
+    """
+    tag: _builtins.bytes
+    """only with `authentication`"""
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Network]: ...
     @_builtins.property
     def leaving(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """ids of networks that are being removed and accept no new endpoints"""
+
+    @_builtins.property
+    def freed(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedFreed]:
+        """the most recent ones, oldest first"""
 
     def __init__(
         self,
@@ -61,14 +79,46 @@ class SharedNetworks(_message.Message):
         last_network_index: _builtins.int = ...,
         networks: _abc.Iterable[_types_pb2.Network] | None = ...,
         leaving: _abc.Iterable[_builtins.str] | None = ...,
+        authentication: _builtins.str = ...,
+        freed: _abc.Iterable[Global___SharedFreed] | None = ...,
+        tag: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "last_network_index", b"last_network_index", "leaving", b"leaving", "networks", b"networks", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authentication", b"authentication", "cluster_id", b"cluster_id", "freed", b"freed", "last_network_index", b"last_network_index", "leaving", b"leaving", "networks", b"networks", "revision", b"revision", "tag", b"tag"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SharedNetworks: _TypeAlias = SharedNetworks  # noqa: Y015
+
+@_typing.final
+class SharedFreed(_message.Message):
+    """records of a silent host that were deleted on purpose, and must not be written back"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    ENDPOINT_ID_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
+    host_id: _builtins.str
+    endpoint_id: _builtins.str
+    """empty: all its endpoints, and the host's own record"""
+    stamp: _builtins.int
+    """only records up to this stamp, so that a host that returns can write them again"""
+    def __init__(
+        self,
+        *,
+        host_id: _builtins.str = ...,
+        endpoint_id: _builtins.str = ...,
+        stamp: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint_id", b"endpoint_id", "host_id", b"host_id", "stamp", b"stamp"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedFreed: _TypeAlias = SharedFreed  # noqa: Y015
 
 @_typing.final
 class SharedHost(_message.Message):
@@ -80,6 +130,13 @@ class SharedHost(_message.Message):
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     DATA_PATH_UDP_FIELD_NUMBER: _builtins.int
     PATH_PROBES_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    PAIR_KEY_FIELD_NUMBER: _builtins.int
+    EPOCH_PAIR_KEYS_FIELD_NUMBER: _builtins.int
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
+    LISTED_AT_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     index: _builtins.int
     hostname: _builtins.str
@@ -89,6 +146,23 @@ class SharedHost(_message.Message):
     """ESP in UDP, both ways"""
     path_probes: _builtins.bool
     """it sends path probes; since 0.4.0"""
+    version: _builtins.str
+    """of its worker; this and the following fields are since 0.8.0"""
+    pair_key: _builtins.bytes
+    """its public X25519 key of this boot"""
+    listed_at: _builtins.int
+    stamp: _builtins.int
+    tag: _builtins.bytes
+    @_builtins.property
+    def epoch_pair_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedPairKey]:
+        """for each live epoch of its networks, and for the next one"""
+
+    @_builtins.property
+    def endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The endpoints that it had at the stamp `listed_at` (core/network/kvstore/claims.py, `mark_of`). An endpoint with an
+        earlier stamp that is not among them has ended. The host renews the list before it deletes a claim.
+        """
+
     def __init__(
         self,
         *,
@@ -98,14 +172,47 @@ class SharedHost(_message.Message):
         data_path_address: _builtins.str = ...,
         data_path_udp: _builtins.bool = ...,
         path_probes: _builtins.bool = ...,
+        version: _builtins.str = ...,
+        pair_key: _builtins.bytes = ...,
+        epoch_pair_keys: _abc.Iterable[Global___SharedPairKey] | None = ...,
+        endpoints: _abc.Iterable[_builtins.int] | None = ...,
+        listed_at: _builtins.int = ...,
+        stamp: _builtins.int = ...,
+        tag: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "hostname", b"hostname", "id", b"id", "index", b"index", "path_probes", b"path_probes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "endpoints", b"endpoints", "epoch_pair_keys", b"epoch_pair_keys", "hostname", b"hostname", "id", b"id", "index", b"index", "listed_at", b"listed_at", "pair_key", b"pair_key", "path_probes", b"path_probes", "stamp", b"stamp", "tag", b"tag", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SharedHost: _TypeAlias = SharedHost  # noqa: Y015
+
+@_typing.final
+class SharedPairKey(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    network_id: _builtins.str
+    epoch: _builtins.int
+    key: _builtins.bytes
+    """X25519, public"""
+    def __init__(
+        self,
+        *,
+        network_id: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "key", b"key", "network_id", b"network_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedPairKey: _TypeAlias = SharedPairKey  # noqa: Y015
 
 @_typing.final
 class SharedPresence(_message.Message):
@@ -113,7 +220,9 @@ class SharedPresence(_message.Message):
 
     HOST_ID_FIELD_NUMBER: _builtins.int
     SCOPES_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
     host_id: _builtins.str
+    tag: _builtins.bytes
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[_dispatcher_pb2.ScopeReport]:
         """the host's installed epochs, which acknowledge rotation steps"""
@@ -123,10 +232,11 @@ class SharedPresence(_message.Message):
         *,
         host_id: _builtins.str = ...,
         scopes: _abc.Iterable[_dispatcher_pb2.ScopeReport] | None = ...,
+        tag: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id", "scopes", b"scopes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id", "scopes", b"scopes", "tag", b"tag"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -134,17 +244,47 @@ Global___SharedPresence: _TypeAlias = SharedPresence  # noqa: Y015
 
 @_typing.final
 class SharedEndpoint(_message.Message):
-    """an unmanaged process or container on one network"""
+    """A process or container on one network. A container of Docker, Podman or CNI has neither a pid nor an image. It
+    claims no name: its DNS names are in its attachment, and other containers may share them.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    class _State:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SharedEndpoint._State.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STARTING: SharedEndpoint._State.ValueType  # 0
+        """also of all processes, whose names always resolve"""
+        RUNNING: SharedEndpoint._State.ValueType  # 1
+        """its names resolve"""
+        STOPPED: SharedEndpoint._State.ValueType  # 2
+        """its address waits for its restart"""
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    STARTING: SharedEndpoint.State.ValueType  # 0
+    """also of all processes, whose names always resolve"""
+    RUNNING: SharedEndpoint.State.ValueType  # 1
+    """its names resolve"""
+    STOPPED: SharedEndpoint.State.ValueType  # 2
+    """its address waits for its restart"""
 
     TASK_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """its DNS name on the network"""
     pid: _builtins.int
-    """of a connected existing process; 0: started by `swarmnet run`"""
+    """of a process that `swarmnet attach` has connected"""
+    state: Global___SharedEndpoint.State.ValueType
+    """of a container"""
+    stamp: _builtins.int
+    tag: _builtins.bytes
     @_builtins.property
     def task(self) -> _types_pb2.Task:
         """holds the endpoint's id, its host's id, and exactly one attachment"""
@@ -155,10 +295,13 @@ class SharedEndpoint(_message.Message):
         task: _types_pb2.Task | None = ...,
         name: _builtins.str = ...,
         pid: _builtins.int = ...,
+        state: Global___SharedEndpoint.State.ValueType = ...,
+        stamp: _builtins.int = ...,
+        tag: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "pid", b"pid", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "pid", b"pid", "stamp", b"stamp", "state", b"state", "tag", b"tag", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -170,17 +313,23 @@ class SharedName(_message.Message):
 
     HOST_ID_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
     host_id: _builtins.str
     task_id: _builtins.str
+    stamp: _builtins.int
+    tag: _builtins.bytes
     def __init__(
         self,
         *,
         host_id: _builtins.str = ...,
         task_id: _builtins.str = ...,
+        stamp: _builtins.int = ...,
+        tag: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host_id", b"host_id", "stamp", b"stamp", "tag", b"tag", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -238,7 +387,10 @@ class SharedMemory(_message.Message):
 
     ENTRIES_FIELD_NUMBER: _builtins.int
     HOST_ID_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
     host_id: _builtins.str
+    stamp: _builtins.int
+    """the last one that this host has used"""
     @_builtins.property
     def entries(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """by key, without the entries that are bound to leases"""
@@ -248,10 +400,11 @@ class SharedMemory(_message.Message):
         *,
         entries: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         host_id: _builtins.str = ...,
+        stamp: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "host_id", b"host_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "host_id", b"host_id", "stamp", b"stamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4188,6 +4188,7 @@ class KeyScope(_message.Message):
     AGAIN_REASON_FIELD_NUMBER: _builtins.int
     BUDGET_FULL_AT_FIELD_NUMBER: _builtins.int
     DEFERRED_FOR_FIELD_NUMBER: _builtins.int
+    PAIRED_FROM_FIELD_NUMBER: _builtins.int
     phase: Global___RotationPhase.ValueType
     reason: _builtins.str
     """of the rotation in progress, as a stable code: "scheduled", "requested", "node removed", ..."""
@@ -4195,6 +4196,8 @@ class KeyScope(_message.Message):
     """another rotation was requested during this one"""
     again_reason: _builtins.str
     """reason for that request; empty if a 0.1.0 manager took it"""
+    paired_from: _builtins.int
+    """in a cluster store: the first epoch that uses pair keys; 0 = none. Since 0.8.0."""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -4230,10 +4233,11 @@ class KeyScope(_message.Message):
         again_reason: _builtins.str = ...,
         budget_full_at: _timestamp_pb2.Timestamp | None = ...,
         deferred_for: _abc.Iterable[_builtins.int] | None = ...,
+        paired_from: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["budget_full_at", b"budget_full_at", "due_at", b"due_at", "meta", b"meta", "phase_started_at", b"phase_started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "again_reason", b"again_reason", "budget_full_at", b"budget_full_at", "deferred_for", b"deferred_for", "due_at", b"due_at", "epochs", b"epochs", "meta", b"meta", "phase", b"phase", "phase_started_at", b"phase_started_at", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "again_reason", b"again_reason", "budget_full_at", b"budget_full_at", "deferred_for", b"deferred_for", "due_at", b"due_at", "epochs", b"epochs", "meta", b"meta", "paired_from", b"paired_from", "phase", b"phase", "phase_started_at", b"phase_started_at", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -77,7 +77,7 @@ def test_large_subnet_remembers_a_limited_number_of_freed_addresses() -> None:
 
 
 def test_store_mode_reuses_a_freed_address_last() -> None:
-    cache, endpoint = StoreCache(), shared.SharedEndpoint()
+    cache, endpoint = StoreCache(()), shared.SharedEndpoint()
     endpoint.task.attachments.add(network_id="net", address="10.0.1.2/29")
     for row, free in (((endpoint.SerializeToString(), 1), "3456"), (None, "34562")):
         cache.apply({"endpoints/net/10.0.1.2": row}, 0)

@@ -21,10 +21,10 @@ _PARALLEL_CALLS: Final = 8
 class LeaseSource(Protocol):
     """Grants leases. They are retained and released through the statuses that the worker reports."""
 
-    replaces_lost: bool
-    """True if a container that loses its lease gets another, and False if it is detached."""
-
     def is_connected(self) -> bool: ...
+    def explain_absence(self) -> str:
+        """Return why the source is not connected."""
+
     def check(self, fixed_address: str) -> None:
         """Raise FailedPrecondition if the source cannot grant such a lease."""
 
@@ -40,14 +40,15 @@ class LeaseSource(Protocol):
 class Managers:
     """The managers as a lease source. `cluster_version` returns None while there is no session."""
 
-    replaces_lost = True
-
     def __init__(self, ask: Ask, cluster_version: Callable[[], int | None]) -> None:
         self._ask, self._cluster_version = ask, cluster_version
         self._turns = asyncio.Semaphore(_PARALLEL_CALLS)
 
     def is_connected(self) -> bool:
         return self._cluster_version() is not None
+
+    def explain_absence(self) -> str:
+        return "this node has no connection to a manager"
 
     def check(self, fixed_address: str) -> None:
         version = self._cluster_version() or 0

@@ -148,10 +148,9 @@ def networks_of(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork]) -> li
 
 
 def is_revoked(assignment: NetworkAssignment, sandbox: Sandbox, endpoint: LocalEndpoint) -> bool:
-    """Report whether a foreign sandbox's endpoint has lost its network, or the managers' grant."""
+    """Report whether a foreign sandbox's endpoint has lost its network, or its grant."""
     return sandbox.foreign is not None and (
-        endpoint.network_id not in assignment.networks
-        or (assignment.gossip is not None and not endpoint.signature)
+        endpoint.network_id not in assignment.networks or not endpoint.signature
     )
 
 

@@ -9,7 +9,8 @@ then deleted if it has no endpoints. A host that claims an address checks the ma
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable
+from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import shared_pb2 as shared
@@ -17,6 +18,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.limits import ADDRESS_POOL, MAX_NETWORKS, SUBNET_PREFIX_LENGTH
 from swarmnet.core.network.addresses import next_index, next_subnet
+from swarmnet.core.network.kvstore.records import name_of
 from swarmnet.core.network.networks import (
     build_network,
     check_lanes_apply,
@@ -25,6 +27,9 @@ from swarmnet.core.network.networks import (
     set_index,
 )
 from swarmnet.core.text.timestamps import stamp
+
+_MAX_FREED: Final = 256
+"""A host that has missed more may write back a freed record, which then only has to be freed again."""
 
 
 def check(request: control.CreateNetworkRequest, no_encryption_reason: str) -> None:
@@ -100,10 +105,27 @@ def without_network(stored: shared.SharedNetworks, network: types.Network) -> sh
     return changed
 
 
-def check_empty(network: types.Network, endpoints: Mapping[str, shared.SharedEndpoint]) -> None:
+def with_freed(stored: shared.SharedNetworks, freed: shared.SharedFreed) -> shared.SharedNetworks:
+    """Return `stored` with the note that a silent host's records are deleted on purpose."""
+    changed = _next_revision(stored)
+    changed.freed.append(freed)
+    del changed.freed[:-_MAX_FREED]
+    return changed
+
+
+def with_authentication(stored: shared.SharedNetworks, id_: str) -> shared.SharedNetworks | None:
+    """Return `stored` with authentication switched on, or None if it already is."""
+    if stored.authentication:
+        return None
+    changed = _next_revision(stored)
+    changed.authentication = id_
+    return changed
+
+
+def check_empty(network: types.Network, endpoints: Collection[shared.SharedEndpoint]) -> None:
     """Raise InUse, with docker's message, if the network has endpoints."""
     if endpoints:
-        names = ", ".join(sorted(each.name for each in endpoints.values())[:5])
+        names = ", ".join(sorted(map(name_of, endpoints))[:5])
         raise InUse(
             f"error while removing network: network {network.name} id {network.meta.id} has active endpoints",
             hint=f"Connected: {names}. Stop them, or run `swarmnet network disconnect {network.name} NAME`.",
@@ -122,6 +144,22 @@ def find(networks: Iterable[types.Network], ref: str, *, is_exact: bool = False)
         raise InvalidArgument(f"network {ref} is ambiguous", hint="Use more of the id, or the name.")
     if not matches:
         raise NotFound(f"network {ref} not found", hint="Run `swarmnet network ls` to list networks.")
+    return matches[0]
+
+
+def find_endpoint(
+    endpoints: Iterable[shared.SharedEndpoint], network: types.Network, ref: str, host_id: str
+) -> shared.SharedEndpoint:
+    """Return the endpoint with that name or id, preferring one of that host, or raise FailedPrecondition."""
+    named = [each for each in endpoints if ref in (name_of(each), each.task.meta.id)]
+    matches = [each for each in named if each.task.node_id == host_id] or named
+    hint = f"Run `swarmnet network inspect {network.name}` to list its endpoints."
+    if not matches:
+        raise FailedPrecondition(f"{ref} is not connected to network {network.name}", hint=hint)
+    if len(matches) > 1:
+        raise FailedPrecondition(
+            f"several containers on network {network.name} are called {ref}", hint=f"Give an id. {hint}"
+        )
     return matches[0]
 
 

@@ -27,6 +27,7 @@ from swarmnet.core.hkdf import hkdf
 from swarmnet.core.network.keys.rotation import progress
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.saved_text import unindented
+from swarmnet.core.text.timestamps import stamp
 
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
@@ -61,13 +62,27 @@ def seal(
 
 def read_scope(stored: shared.SharedKeys) -> types.KeyScope:
     """Return the unencrypted part of a stored key entry."""
-    return types.KeyScope.FromString(stored.scope)
+    scope = types.KeyScope.FromString(stored.scope)
+    # The scope decides, not the epoch, because a host of an older release may still create epochs.
+    for epoch in scope.epochs:
+        if 0 < scope.paired_from <= epoch.number:
+            epoch.derivation = types.KEY_DERIVATION_PAIRS
+    return scope
 
 
-def is_earlier(stored: bytes, known: bytes) -> bool:
-    """Report whether `stored` is an older SharedKeys than `known`. Raise DecodeError if either is invalid."""
-    then, now = (read_scope(shared.SharedKeys.FromString(each)) for each in (stored, known))
-    return progress(then) < progress(now)
+def with_pair_keys(scope: types.KeyScope, now: float) -> types.KeyScope:
+    """Return the scope with pair keys from its next epoch on, which is due now."""
+    changed = types.KeyScope()
+    changed.CopyFrom(scope)
+    changed.paired_from = progress(scope)[0] + 1
+    changed.due_at.CopyFrom(stamp(now))
+    return changed
+
+
+def is_earlier(stored: shared.SharedKeys, known: shared.SharedKeys) -> bool:
+    """Report whether `stored` is from an earlier rotation step than `known`, or lacks its pair keys."""
+    then, now = read_scope(stored), read_scope(known)
+    return progress(then) < progress(now) or (bool(now.paired_from) and not then.paired_from)
 
 
 def unseal(keys: Sequence[SecretBytes], stored: shared.SharedKeys) -> dict[int, bytes]:

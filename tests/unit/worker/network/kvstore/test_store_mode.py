@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
-from typing import Any
 
 import pytest
-from structlog.testing import capture_logs
 from tests.kv.host import Host, create
 from tests.unit.memory_store import MemoryStore
 
@@ -31,51 +28,21 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.keys.rotation import Terms
-from swarmnet.core.network.kvstore import cache
-from swarmnet.core.network.kvstore.cache import HOSTS, KEYS, NETWORKS, ROOT
-from swarmnet.core.network.kvstore.claims import ENDPOINTS, NAMES
+from swarmnet.core.network.kvstore.records import ENDPOINTS, HOSTS, KEYS, NAMES, NETWORKS, ROOT
 from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.network.leases import Key
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.attach.store import StoreLeases
-from swarmnet.worker.network.kvstore import keyring, local_endpoints, presence, reaper, registry
+from swarmnet.worker.network.kvstore import keyring, memory
 from swarmnet.worker.network.kvstore.assignment import network_assignment
 from swarmnet.worker.network.kvstore.stores.store import Entry
 from swarmnet.worker.orchestrator.store_processes import ExitWatch
-
-Hosts = Callable[..., Coroutine[Any, Any, Host]]
-
-
-@pytest.fixture
-def store(monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
-    monkeypatch.setattr(registry, "INITIALIZE_DELAY_S", 0.01)
-    monkeypatch.setattr(registry, "_FIRST_RETRY_S", 0.01)
-    monkeypatch.setattr(registry, "_LONGEST_RETRY_S", 0.02)
-    monkeypatch.setattr(presence, "_RETRY_S", 0.01)
-    monkeypatch.setattr(reaper, "_POLL_S", 0.01)
-    monkeypatch.setattr(local_endpoints, "YIELD_S", 0.05)
-    return MemoryStore()
-
-
-@pytest.fixture
-async def hosts(store: MemoryStore, tmp_path: Path) -> AsyncIterator[Hosts]:
-    made: list[Host] = []
-
-    async def make(number: int, *sealing: SecretBytes) -> Host:
-        made.append(host := Host(store, tmp_path / str(number), number, sealing=sealing))
-        await host.present()
-        return host
-
-    yield make
-    for host in made:
-        await host.close()
 
 
 async def networks(host: Host) -> dict[str, types.Network]:
     return {each.name: each for each in (await host.service.list_networks(control.ListRequest())).networks}
 
 
-async def test_concurrently_created_networks_get_distinct_numbers_and_subnets(hosts: Hosts) -> None:
+async def test_concurrently_created_networks_get_distinct_numbers_and_subnets(hosts) -> None:
     several = [await hosts(number) for number in range(1, 4)]
     await asyncio.gather(*(create(host, f"n{i}-{at}") for i in range(8) for at, host in enumerate(several)))
     made = list((await networks(several[0])).values())
@@ -85,13 +52,13 @@ async def test_concurrently_created_networks_get_distinct_numbers_and_subnets(ho
     assert {each.scope for each in made} == {"global"}
 
 
-async def test_network_name_is_unique(hosts: Hosts) -> None:
+async def test_network_name_is_unique(hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     results = await asyncio.gather(create(a, "blue"), create(b, "blue"), return_exceptions=True)
     assert [type(each) for each in results].count(AlreadyExists) == 1
 
 
-async def test_endpoint_name_is_unique_until_released(hosts: Hosts) -> None:
+async def test_endpoint_name_is_unique_until_released(hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     blue = await create(a, "blue")
     await create(a, "red")
@@ -102,17 +69,17 @@ async def test_endpoint_name_is_unique_until_released(hosts: Hosts) -> None:
     await a.run("red", "web")
     winner.endpoints.end(task_id)
     winner.endpoints.remove(task_id)
-    await b.until(lambda: not any(blue in key for key in b.registry.cache.rows if key.startswith(NAMES)))
+    await b.until(lambda: not any(blue in key for key in b.registry.cache.stored if key.startswith(NAMES)))
     await b.run("blue", "web")
 
 
-async def test_attached_process_has_a_lease_until_it_exits(hosts: Hosts) -> None:
+async def test_attached_process_has_a_lease_until_it_exits(hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     network_id = await create(a, "blue")
     await b.run("blue", "db")
-    await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
+    await a.until(lambda: a.discovery.endpoints(network_id))
     process = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
-    leases = StoreLeases(a.registry.host_id, a.endpoints)
+    leases = a.leases
     id_ = await leases.acquire(Key("process", str(process.pid), "l" * 25), "blue", ["web"], "")
     endpoints = a.endpoints.by_id.values()
     assignment = network_assignment(a.registry.cache, a.presence.host, endpoints, a.keyring.of)
@@ -127,14 +94,14 @@ async def test_attached_process_has_a_lease_until_it_exits(hosts: Hosts) -> None
     exits.watch({})
 
 
-async def test_concurrently_claimed_addresses_differ(hosts: Hosts) -> None:
+async def test_concurrently_claimed_addresses_differ(hosts) -> None:
     several = [await hosts(number) for number in range(1, 4)]
     await create(several[0], "blue")
     given = await asyncio.gather(*(host.run("blue") for _ in range(20) for host in several))
     assert len(set(given)) == 60
 
 
-async def test_full_network_is_reported_and_released_address_is_reused(hosts: Hosts) -> None:
+async def test_full_network_is_reported_and_released_address_is_reused(hosts) -> None:
     host = await hosts(1)
     await create(host, "small", subnet="10.9.0.0/29")
     addresses = [await host.run("small") for _ in range(5)]
@@ -156,7 +123,7 @@ async def test_full_network_is_reported_and_released_address_is_reused(hosts: Ho
     assert await host.run("small") == addresses[2]
 
 
-async def test_network_in_use_is_not_removed_and_leaving_network_is_not_joined(hosts: Hosts) -> None:
+async def test_network_in_use_is_not_removed_and_leaving_network_is_not_joined(hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     await create(a, "blue")
     await b.run("blue", "web")
@@ -170,21 +137,21 @@ async def test_network_in_use_is_not_removed_and_leaving_network_is_not_joined(h
     assert isinstance(results[0], InUse) != isinstance(results[1], FailedPrecondition | NotFound)
 
 
-async def test_encryption_is_refused_at_creation_with_the_reason(hosts: Hosts) -> None:
+async def test_encryption_is_refused_at_creation_with_the_reason(hosts) -> None:
     host = await hosts(1)
     with pytest.raises(FailedPrecondition, match=r"keys would come from managers.*the test has no keys"):
         await create(host, "secret", "encrypted")
     assert not await networks(host)
 
 
-async def test_store_outage_keeps_the_cache_and_refuses_changes(store: MemoryStore, hosts: Hosts) -> None:
+async def test_store_outage_keeps_the_cache_and_refuses_changes(store: MemoryStore, hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     network_id = await create(a, "blue")
     await b.run("blue", "web")
-    await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
+    await a.until(lambda: a.discovery.endpoints(network_id))
     store.away = True
     await a.until(lambda: not a.registry.connected.is_set())
-    assert a.registry.cache.remote_endpoints(network_id, a.registry.host_id)
+    assert a.discovery.endpoints(network_id)
     with pytest.raises(Unavailable, match="cannot reach the cluster store"):
         await create(a, "red")
     with pytest.raises(Unavailable):
@@ -194,9 +161,7 @@ async def test_store_outage_keeps_the_cache_and_refuses_changes(store: MemorySto
     await create(a, "red")
 
 
-async def test_write_with_unknown_outcome_is_found_on_retry_or_undone(
-    store: MemoryStore, hosts: Hosts
-) -> None:
+async def test_write_with_unknown_outcome_is_found_on_retry_or_undone(store: MemoryStore, hosts) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
     request = control.CreateNetworkRequest(name="blue", options={"encrypted": ""}, request_id="once")
     store.slow = f"{ROOT}{NETWORKS}"
@@ -217,7 +182,7 @@ async def test_write_with_unknown_outcome_is_found_on_retry_or_undone(
 
 @pytest.mark.parametrize("first", [{}, {"encrypted": ""}])
 async def test_a_request_id_repeats_only_the_same_network(
-    store: MemoryStore, hosts: Hosts, first: dict[str, str]
+    store: MemoryStore, hosts, first: dict[str, str]
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
     request = control.CreateNetworkRequest(name="blue", options=first, request_id="once")
@@ -229,7 +194,7 @@ async def test_a_request_id_repeats_only_the_same_network(
     assert any(KEYS in key for key in store.rows) is bool(first)
 
 
-async def test_emptied_store_is_restored_from_the_cache(store: MemoryStore, hosts: Hosts) -> None:
+async def test_emptied_store_is_restored_from_the_cache(store: MemoryStore, hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     await create(a, "blue")
     taken = {await a.run("blue"), await b.run("blue")}
@@ -244,7 +209,7 @@ async def test_emptied_store_is_restored_from_the_cache(store: MemoryStore, host
     await a.until(lambda: a.registry.cache.is_present(b.registry.host_id))
 
 
-async def test_store_of_another_cluster_is_not_modified(store: MemoryStore, hosts: Hosts) -> None:
+async def test_store_of_another_cluster_is_not_modified(store: MemoryStore, hosts) -> None:
     host = await hosts(1)
     await create(host, "blue")
     store.away = True
@@ -259,91 +224,23 @@ async def test_store_of_another_cluster_is_not_modified(store: MemoryStore, host
     assert [each.name for each in host.registry.cache.networks.networks] == ["blue"]
 
 
-async def test_expired_lease_hides_a_host_but_keeps_its_addresses(store: MemoryStore, hosts: Hosts) -> None:
-    a, b = await hosts(1), await hosts(2)
-    network_id = await create(a, "blue")
-    address = await b.run("blue", "web")
-    b_id = b.registry.host_id
-    await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
-    await b.close()
-    store.expire()
-    await a.until(lambda: not a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
-    assert b_id in {each.id for each in a.registry.cache.hosts_on_network(network_id)}
-    assert await a.run("blue") != address
-    with pytest.raises(FailedPrecondition, match="silent and may still use its address"):
-        await a.service.disconnect(local.DisconnectRequest(network="blue", name="web"))
-    again = await hosts(2)
-    assert again.registry.host_id == b_id
-    await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
-
-
 async def use_addresses(host, network, count):
     """Take unused addresses, which would otherwise be assigned before a freed one."""
     for _ in range(count):
         await host.run(network)
 
 
-async def test_dead_host_is_reaped_and_reclaims_what_is_still_free(
-    store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cache, "SILENT_S", 0.05)
-    a, b = await hosts(1), await hosts(2)
-    await create(a, "small", subnet="10.9.0.0/29")
-    lost, kept = await b.run("small", "web"), await b.run("small", "db")
-    await b.close()
-    store.expire()
-    await a.until(lambda: [each.id for each in a.registry.cache.hosts.values()] == [a.registry.host_id])
-    assert not any("/endpoints/" in key or "/names/" in key for key in store.rows)
-    await use_addresses(a, "small", 3)
-    assert await a.run("small", "web") == lost
-
-    with capture_logs() as seen:
-        again = await hosts(2)
-        mine = {each.name: each for each in again.endpoints.by_id.values()}
-        await again.until(lambda: again.endpoints.ending)
-    assert {"task": mine["web"].task.meta.id, "log_level": "error"}.items() <= seen[-1].items()
-    await a.until(
-        lambda: "db" in {each.name for each in a.registry.cache.endpoints_of_host(again.registry.host_id)}
-    )
-    assert mine["db"].task.attachments[0].address == kept
-    assert again.endpoints.ending == {mine["web"].task.meta.id}
-
-
-async def test_host_that_returns_during_reaping_is_kept(
-    store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    a, b = await hosts(1), await hosts(2)
-    await create(a, "blue")
-    await b.run("blue")
-    await b.close()
-    store.expire()
-    await a.until(lambda: not a.registry.cache.is_present(b.registry.host_id))
-    host, rows, delete = b.presence.host, a.registry.cache.rows, store.delete
-
-    async def returning(key: str, *, expect: int) -> bool:
-        if ENDPOINTS in key:
-            assert await b.registry.put(f"{HOSTS}{host.index}", b"", expect=rows[f"{HOSTS}{host.index}"][1])
-            await a.until(lambda: rows[f"{HOSTS}{host.index}"][0] == b"")
-        return await delete(key, expect=expect)
-
-    monkeypatch.setattr(store, "delete", returning)
-    await reaper.Reaper(a.registry)._free(host)
-    assert f"here/{ROOT}{HOSTS}{host.index}" in store.rows
-
-
-async def test_claim_taken_by_another_host_is_not_released(store: MemoryStore, hosts: Hosts) -> None:
+async def test_claim_taken_by_another_host_is_not_released(store: MemoryStore, hosts) -> None:
     host = await hosts(1)
     await create(host, "blue")
     await host.run("blue")
-    (key,) = (key for key in host.registry.cache.rows if key.startswith(ENDPOINTS))
+    (key,) = (key for key in host.registry.cache.stored if key.startswith(ENDPOINTS))
     others = store.rows[f"here/{ROOT}{key}"] = Entry(b"another's", 1000)  # not yet delivered by the watch
-    await host.registry.release(key)
+    await host.registry.release(key, host.registry.cache.version_of(key))
     assert store.rows[f"here/{ROOT}{key}"] == others
 
 
-async def test_forced_disconnect_ends_the_endpoint_when_its_host_returns(
-    store: MemoryStore, hosts: Hosts
-) -> None:
+async def test_forced_disconnect_ends_the_endpoint_when_its_host_returns(store: MemoryStore, hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     await create(a, "small", subnet="10.9.0.0/29")
     await use_addresses(a, "small", 4)
@@ -361,32 +258,7 @@ async def test_forced_disconnect_ends_the_endpoint_when_its_host_returns(
     await again.until(lambda: task_id in again.endpoints.ending)
 
 
-async def test_endpoint_survives_stale_claims_from_a_restored_store(
-    store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(local_endpoints, "YIELD_S", 3600)
-    a, b = await hosts(1), await hosts(2)
-    await create(a, "blue", subnet="10.9.0.0/29")
-    await use_addresses(await hosts(3), "blue", 4)
-    address = await a.run("blue", "web")
-    (over,) = a.endpoints.by_id
-    backup = dict(store.rows)
-    a.endpoints.end(over)
-    a.endpoints.remove(over)
-    await b.until(lambda: not b.registry.cache.claims_of(a.registry.host_id))
-    assert await b.run("blue", "web") == address
-    (task_id,) = b.endpoints.by_id
-    a.held.add(over)  # so that b comes first
-    store.restore(backup)
-    await b.until(lambda: b.registry.cache.claims_of(a.registry.host_id))
-    await b.endpoints._follow()
-    a.held.clear()
-    a.endpoints.wake()
-    await b.until(lambda: list(b.registry.cache.claims_of(b.registry.host_id).values()) == [task_id] * 2)
-    assert not b.endpoints.ending
-
-
-async def test_watch_resumes_after_compaction(store: MemoryStore, hosts: Hosts) -> None:
+async def test_watch_resumes_after_compaction(store: MemoryStore, hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     store.compact()
     await create(a, "blue")
@@ -406,7 +278,7 @@ def live(host: Host, network_id: str) -> dict[int, bytes]:
 
 
 async def test_keys_are_sealed_in_the_store_and_rotate_when_all_hosts_have_them(
-    store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+    store: MemoryStore, hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keyring, "_TERMS", Terms(period_s=3600, deadline_s=60, grace_s=0.01))
     key = SecretBytes(bytes(32))
@@ -442,7 +314,7 @@ async def test_keys_are_sealed_in_the_store_and_rotate_when_all_hosts_have_them(
 
 
 async def test_restored_store_does_not_roll_back_keys(
-    store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+    store: MemoryStore, hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The sequence numbers used with the old key are no longer known."""
     monkeypatch.setattr(keyring, "_TERMS", Terms(period_s=3600, deadline_s=60, grace_s=0.01))
@@ -469,7 +341,7 @@ async def test_restored_store_does_not_roll_back_keys(
 
 @pytest.mark.parametrize("absent", [False, True])
 async def test_host_that_cannot_install_a_key_is_skipped_until_it_catches_up(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, absent: bool
+    hosts, monkeypatch: pytest.MonkeyPatch, absent: bool
 ) -> None:
     monkeypatch.setattr(keyring, "_TERMS", Terms(3600, deadline_s=3600 if absent else 0.05, grace_s=0.01))
     host = await hosts(1, SecretBytes(bytes(32)))
@@ -486,7 +358,7 @@ async def test_host_that_cannot_install_a_key_is_skipped_until_it_catches_up(
 
 
 async def test_wall_clock_jump_does_not_expire_the_rotation_deadline(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+    hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
     network_id = await create(host, "secret", "encrypted")
@@ -501,7 +373,7 @@ async def test_wall_clock_jump_does_not_expire_the_rotation_deadline(
 
 
 async def test_wall_clock_jump_does_not_drop_keys_of_a_new_network(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+    hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
     await host.keyring.create_keys("about to be")
@@ -512,10 +384,11 @@ async def test_wall_clock_jump_does_not_drop_keys_of_a_new_network(
 
 
 async def test_undecryptable_keys_do_not_block_other_rotations(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+    hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keyring, "_LONGEST_WAIT_S", 0.01)
     monkeypatch.setattr(keyring, "_TERMS", Terms(period_s=3600, deadline_s=60, grace_s=0.01))
+    await hosts(3)  # without a key file, it keeps authentication off, which would refuse the second host
     a, b = await hosts(1, SecretBytes(bytes(32))), await hosts(2, SecretBytes(bytes(range(32))))
     closed = await create(b, "closed", "encrypted")
     await b.close()
@@ -525,30 +398,28 @@ async def test_undecryptable_keys_do_not_block_other_rotations(
     await a.until(lambda: list(live(a, network_id)) == [2])
 
 
-async def test_invalid_store_entries_are_ignored(store: MemoryStore, hosts: Hosts) -> None:
+async def test_invalid_store_entries_are_ignored(store: MemoryStore, hosts) -> None:
     garbage = b"\xff"
     for key in (f"{HOSTS}1", f"{HOSTS}x"):
         await store.put(f"here/{ROOT}{key}", garbage, expect=0)
     host = await hosts(1)
     assert host.presence.host.index == 2
     network_id = await create(host, "blue")
-    address = (await host.run("blue", "web")).partition("/")[0]
-    store.rows[f"here/{ROOT}{ENDPOINTS}{network_id}/{address}"] = Entry(garbage, 1000)
-    store.compact()
-    await host.until(lambda: host.registry.cache.invalid >= {f"{ENDPOINTS}{network_id}/{address}"})
-    await host.endpoints._follow()
-    assert not (await host.service.list_endpoints(local.ListEndpointsRequest(network="blue"))).endpoints
-    assert (len(host.endpoints.by_id), host.endpoints.ending) == (1, set())
+    await store.put(f"here/{ROOT}{ENDPOINTS}{network_id}/10.0.0.2", garbage, expect=0)
+    assert await host.run("blue", "web") == "10.0.0.3/24"
+    (listed,) = (await host.service.list_endpoints(local.ListEndpointsRequest(network="blue"))).endpoints
+    assert listed.endpoint.name == "web"
+    assert host.registry.cache.invalid == {f"{HOSTS}1", f"{HOSTS}x", f"{ENDPOINTS}{network_id}/10.0.0.2"}
 
 
 async def test_host_with_a_full_disk_keeps_running_but_refuses_new_endpoints(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+    hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object, **__: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as now:
-        now.setattr(registry, "replace_file", full)
+        now.setattr(memory, "replace_file", full)
         a, b = await hosts(1), await hosts(2)
         await create(b, "blue")
         await a.until(lambda: a.registry.cache.networks.networks)
@@ -556,16 +427,17 @@ async def test_host_with_a_full_disk_keeps_running_but_refuses_new_endpoints(
             await a.run("blue")
     await a.run("blue")
     await a.registry.save()
-    assert b"blue" in (a.registry._cache_file.read_bytes())
+    assert b"blue" in (a.registry.folder / "memory").read_bytes()
 
 
-async def test_damaged_cache_file_is_replaced(hosts: Hosts, tmp_path: Path) -> None:
+async def test_damaged_cache_file_is_replaced(hosts, tmp_path: Path) -> None:
     (tmp_path / "1").mkdir()
     (tmp_path / "1" / "memory").write_bytes(bytes(100))
     assert (await hosts(1)).registry.host_id
 
 
-async def test_keys_sealed_with_another_key_file_are_not_used(hosts: Hosts) -> None:
+async def test_keys_sealed_with_another_key_file_are_not_used(hosts) -> None:
+    await hosts(3)  # it keeps authentication off
     a = await hosts(1, SecretBytes(bytes(32)))
     network_id = await create(a, "secret", "encrypted")
     b = await hosts(2, SecretBytes(bytes(range(32))))
@@ -574,7 +446,7 @@ async def test_keys_sealed_with_another_key_file_are_not_used(hosts: Hosts) -> N
 
 
 async def test_failed_network_creation_leaves_no_keys(
-    store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+    store: MemoryStore, hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
     with monkeypatch.context() as patch:

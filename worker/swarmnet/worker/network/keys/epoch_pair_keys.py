@@ -88,6 +88,19 @@ class EpochPairKeys:
                 scope.installed[:] = [each for each in scope.installed if each not in unpublished]
                 scope.sending = 0 if scope.sending in unpublished else scope.sending
 
+    def public(self) -> dict[tuple[str, int], bytes] | None:
+        """Return the public keys by network id and epoch, or None before the first `assign`.
+
+        The spare stands for the epoch after the newest, so peers know it before that epoch begins.
+        """
+        if not self._has_cleaned:
+            return None
+        return {
+            (scope, max(keys) + 1 if epoch == _SPARE else epoch): key.pair.public
+            for scope, keys in self._keys.items()
+            for epoch, key in keys.items()
+        }
+
     def _pair(self, epochs: Epochs, node_index: int, *, in_use: bool) -> Epochs:
         scope = epochs.scope
         before = self._keys.get(scope) or self._load(scope)

@@ -10,6 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.desired import Peer
 from swarmnet.core.network.dns_names import EndpointGroup
 from swarmnet.core.network.kvstore.cache import StoreCache
+from swarmnet.core.network.kvstore.records import is_container
 from swarmnet.worker.network.interface import AssignedNetwork, NetworkAssignment, Sandbox, local_endpoints
 from swarmnet.worker.network.keys.scopes import parse_scopes
 
@@ -31,9 +32,8 @@ def network_assignment(
         if network.meta.id in joined
     }
     probed = frozenset(each.id for each in cache.hosts.values() if each.path_probes)
-    return NetworkAssignment(
-        host.id, host.index, networks, *parse_scopes(keys_of(sorted(joined))), probed=probed
-    )
+    keys, errors = parse_scopes(keys_of(sorted(joined)))
+    return NetworkAssignment(host.id, host.index, networks, keys, errors, epoch_pair_keys=True, probed=probed)
 
 
 def sandbox_of(endpoint: shared.SharedEndpoint) -> Sandbox:
@@ -46,10 +46,11 @@ def _network(
     cache: StoreCache, network: types.Network, host: shared.SharedHost, own: Iterable[shared.SharedEndpoint]
 ) -> AssignedNetwork:
     id_ = network.meta.id
-    names = {each.task.meta.id: each.name for each in cache.endpoints.get(id_, {}).values()}
-    names |= {each.task.meta.id: each.name for each in own if each.task.attachments[0].network_id == id_}
+    own = (each for each in own if each.task.attachments[0].network_id == id_)
+    processes = (each for each in (*cache.endpoints.get(id_, {}).values(), *own) if not is_container(each))
+    names = {each.task.meta.id: each.name for each in processes}
     peers = (
-        Peer(each.id, each.index, each.data_path_address, each.data_path_udp)
+        Peer(each.id, each.index, each.data_path_address, each.data_path_udp, each.pair_key)
         for each in cache.hosts_on_network(id_)
         if each.id != host.id
     )

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.core.network.kvstore.published import remote_endpoints
 from swarmnet.worker.network.kvstore.registry import Registry
 
 
@@ -19,13 +20,19 @@ class StoreDiscovery:
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
         self._epochs: dict[str, Epochs] = {}
+        self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
 
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
-        return self._registry.cache.remote_endpoints(network_id, self._registry.host_id)
+        """Return the network's endpoints on other hosts; the same object while they are unchanged."""
+        cache, is_current = self._registry.cache, self._registry.connected.is_set()
+        found = remote_endpoints(cache, network_id, self._registry.host_id, is_current=is_current)
+        if found != self._endpoints.get(network_id):
+            self._endpoints[network_id] = found
+        return self._endpoints[network_id]
 
     def complete_owners(self, network_id: str) -> frozenset[str]:
-        """Return the hosts that hold their leases. The store has all their endpoints."""
-        return frozenset(each.host_id for each in self._registry.cache.present.values())
+        """Return all hosts: the cache has the endpoints of silent ones too."""
+        return frozenset(each.id for each in self._registry.cache.hosts.values())
 
     def unresponsive(self) -> frozenset[str]:
         return frozenset()
@@ -51,12 +58,14 @@ class StoreDiscovery:
         return epochs.numbers(), epochs.current.number if epochs.current is not None else 0
 
     def set_endpoint_key(self, *public: bytes) -> None:
-        """Do nothing: endpoints are not signed, and every writer of the store is trusted."""
+        """Do nothing: the cache has authenticated the endpoints, if the cluster does that."""
+
+    def leave_network(self, network_id: str) -> None:
+        self._endpoints.pop(network_id, None)
 
     def set_pair_keys(self, voucher: bytes, remote_endpoints: Mapping[str, bytes]) -> None: ...
     def set_peers(self, network_id: str, peers: frozenset[str]) -> None: ...
     def join(self, seeds: Sequence[tuple[str, str]]) -> None: ...
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None: ...
     def resume(self, network_id: str, versions: Mapping[str, int]) -> None: ...
-    def leave_network(self, network_id: str) -> None: ...
     def restart(self) -> None: ...

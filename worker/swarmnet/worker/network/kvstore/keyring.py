@@ -1,7 +1,8 @@
 """The keys of encrypted networks in the cluster store: stored encrypted, and rotated by one host at a time.
 
 Rotation follows core/network/keys/rotation.py as in swarm mode, and hosts acknowledge its steps in their
-presence entries. The host that holds the `keeper` key under its lease drives it.
+presence entries. The host that holds the `keeper` key under its lease drives it, and also switches the
+cluster to authenticated records and pair keys once every host can follow.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 import structlog
@@ -19,12 +21,16 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
+from swarmnet.core.ids import make_id
 from swarmnet.core.limits import EPOCH_SECRET_BYTES, KEY_ROTATION_PERIOD_S, ROTATION_DEADLINE_S
 from swarmnet.core.moment import Moment
 from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.epoch_pair_keys import encode
 from swarmnet.core.network.keys.rotation import Ack, ScopeTimers, Terms
-from swarmnet.core.network.kvstore.cache import KEEPER, KEYS
-from swarmnet.core.network.kvstore.sealing import NONCE_BYTES, read_scope, seal, unseal
+from swarmnet.core.network.kvstore.changes import with_authentication
+from swarmnet.core.network.kvstore.holders import Waits, waits_of
+from swarmnet.core.network.kvstore.records import KEEPER, KEYS
+from swarmnet.core.network.kvstore.sealing import NONCE_BYTES, read_scope, seal, unseal, with_pair_keys
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.key_reasons import KeyReason
 from swarmnet.worker.network.kvstore.registry import Registry
@@ -59,7 +65,7 @@ class Keyring:
 
         Keys that cannot be decrypted are omitted, so that their network carries no traffic.
         """
-        keys, self.last_error = [], ""
+        keys, pair_keys, self.last_error = [], self._registry.cache.pair_keys, ""
         for network_id in network_ids:
             if (row := self._registry.cache.keys.get(network_id)) is None:
                 continue
@@ -69,7 +75,13 @@ class Keyring:
                 self.last_error = error.message
                 continue
             epochs = [
-                dispatcher.EpochKey(number=epoch.number, role=epoch.role, secret=secrets[epoch.number])
+                dispatcher.EpochKey(
+                    number=epoch.number,
+                    role=epoch.role,
+                    secret=secrets[epoch.number],
+                    derivation=epoch.derivation,
+                    pair_keys=encode(pair_keys.get((network_id, epoch.number), {})),
+                )
                 for epoch in read_scope(row).epochs
             ]
             keys.append(dispatcher.ScopeKeys(scope=network_id, epochs=epochs))
@@ -78,6 +90,8 @@ class Keyring:
     async def create_keys(self, network_id: str) -> None:
         """Write the first key epoch of a network that is about to be created to the cluster store."""
         scope = rotation.first_epoch(network_id, time.time(), _TERMS.period_s)
+        await self._registry.networks()  # a new host first has to learn whether the cluster authenticates
+        scope.paired_from = 1 if self._registry.cache.authenticates else 0
         await self._put(scope, {}, create=1, expect=ABSENT)
 
     async def drop(self, network_id: str) -> None:
@@ -85,7 +99,7 @@ class Keyring:
 
     async def rotate(self, network_id: str) -> None:
         """Request a rotation of the network's keys, to follow any that is in progress."""
-        while (row := await self._registry.get(KEYS + network_id)) is not None:
+        while (row := await self._registry.read(KEYS + network_id)) is not None:
             stored = shared.SharedKeys.FromString(row[0])
             scope = read_scope(stored)
             scope.again = True
@@ -122,13 +136,14 @@ class Keyring:
     async def _is_keeper(self) -> bool:
         """Report whether this host drives rotations, taking the role if it is vacant."""
         host_id = self._registry.host_id.encode()
-        if (row := self._registry.cache.rows.get(KEEPER)) is not None:
-            return row[0] == host_id
+        if (keeper := self._registry.cache.values.get(KEEPER)) is not None:
+            return keeper == host_id
         lease = self._lease()
         return bool(lease) and await self._registry.put(KEEPER, host_id, expect=ABSENT, lease=lease)
 
     async def _advance_all(self) -> float:
         """Take every rotation step that is due, and return the seconds until the next check."""
+        await self._switch_on_authentication()
         await self._drop_orphans()
         network_ids = self._registry.cache.keys.keys()
         self._last_steps.keep_only(network_ids)
@@ -141,6 +156,13 @@ class Keyring:
         if errors:
             raise errors[0]
         return min(waits)
+
+    async def _switch_on_authentication(self) -> None:
+        cache = self._registry.cache
+        if not (cache.authenticates or cache.damaged or cache.hosts_without_tags()):
+            await self._registry.change_networks(
+                lambda stored: with_authentication(stored, make_id(os.urandom(16)))
+            )
 
     async def _drop_orphans(self) -> None:
         """Delete old keys without a network, which an interrupted creation or removal left behind."""
@@ -156,8 +178,7 @@ class Keyring:
         """Take all rotation steps of one network that are due, and return the seconds until the next."""
         while (stored := self._registry.cache.keys.get(network_id)) is not None:
             scope, now = read_scope(stored), Moment(time.time(), time.monotonic())
-            up, reports = self.holders(network_id)
-            step = rotation.advance(scope, up, reports, now, _TERMS, timers=self._last_steps.of(scope))
+            step = self._next_step(scope, now)
             if step.late:
                 log.warning(
                     "hosts left behind in a key rotation", network=network_id, hosts=sorted(step.late)
@@ -165,30 +186,29 @@ class Keyring:
             if step.scope is None:
                 self._last_steps.note(scope, step.timers)
                 return max(step.wake_at - now, 0.05)
-            version = self._registry.cache.rows[KEYS + network_id][1]
+            version = self._registry.cache.version_of(KEYS + network_id)
             if not await self._put(
                 step.scope, unseal(self._sealing, stored), create=step.create, expect=version
             ):
                 return _RETRY_S  # a concurrent change, which the watch is about to deliver
         return _LONGEST_WAIT_S
 
-    def holders(self, network_id: str) -> tuple[frozenset[str], dict[str, Ack]]:
-        """Return the ids of the live hosts on a network, and each host's acknowledgement of its keys."""
+    def _next_step(self, scope: types.KeyScope, now: Moment) -> rotation.Step:
         cache = self._registry.cache
-        on = {each.task.node_id for each in cache.endpoints.get(network_id, {}).values()}
-        reports = {}
-        for host in cache.present.values():
-            for report in host.scopes:
-                if report.scope == network_id:
-                    reports[host.host_id] = Ack(
-                        frozenset(report.installed),
-                        report.sending,
-                        report.exhausted,
-                        report.error,
-                        report.retired,
-                        report.absent,
-                    )
-        return frozenset(each.host_id for each in cache.present.values() if each.host_id in on), reports
+        if cache.authenticates and not scope.paired_from:
+            return rotation.Step(now, with_pair_keys(scope, now))
+        waits = self._waits(scope)
+        terms = replace(_TERMS, deadline_s=_TERMS.period_s) if waits.is_patient else _TERMS
+        step = rotation.advance(scope, waits.hosts, waits.acks, now, terms, timers=self._last_steps.of(scope))
+        return replace(step, wake_at=min(step.wake_at, now + waits.changes_in_s))
+
+    def holders(self, network_id: str) -> tuple[frozenset[str], Mapping[str, Ack]]:
+        """Return the ids of the hosts that a network's rotation waits for, and their acknowledgements."""
+        waits = self._waits(read_scope(self._registry.cache.keys[network_id]))
+        return waits.hosts, waits.acks
+
+    def _waits(self, scope: types.KeyScope) -> Waits:
+        return waits_of(self._registry.cache, scope, self._registry.now())
 
     async def _put(
         self, scope: types.KeyScope, secrets: dict[int, bytes], *, create: int, expect: int

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, Final, TypeVar
 
 import grpc
@@ -26,15 +27,20 @@ from swarmnet.core.errors import (
 from swarmnet.core.ids import id_of_request
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.kvstore import changes
-from swarmnet.core.network.kvstore.cache import KEYS
-from swarmnet.core.network.kvstore.claims import ENDPOINTS, claims
+from swarmnet.core.network.kvstore.claims import claimant
+from swarmnet.core.network.kvstore.records import ENDPOINTS, KEYS, is_container, is_retained, name_of
 from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.network.networks import is_as_requested, is_encrypted
 from swarmnet.core.store.calls import reused
 from swarmnet.worker.network.kvstore.keyring import Keyring
-from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints, find_endpoint
+from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints
+from swarmnet.worker.network.kvstore.reaper import free_endpoint, free_host
 from swarmnet.worker.network.kvstore.registry import Registry
 
+_REPORT_S: Final = 1.0
+"""The time for a host to report that a container has stopped, as just before `network rm` in a script."""
+_RECALL_S: Final = 5.0
+"""The time for hosts to release the addresses of stopped containers."""
 _SERVICE: Final = "swarmnet.api.v1.Control"
 Request = TypeVar("Request", bound=Message)
 
@@ -111,12 +117,13 @@ class StoreModeService:
                 f"network {network.name} is at version {network.meta.version}, not {request.version}",
                 hint="It was replaced. Read it again, then retry.",
             )
-        await self._registry.change_networks(
-            lambda found: changes.with_leaving_mark(found, network, leaving=True)
-        )
-        stored = await self._endpoints(network)
         try:
-            changes.check_empty(network, {each.task.meta.id: each for each in stored})
+            # Before the mark, which makes hosts give up the addresses of their stopped containers.
+            await self._wait_until_none(network, self._is_in_use, _REPORT_S)
+            await self._registry.change_networks(
+                lambda found: changes.with_leaving_mark(found, network, leaving=True)
+            )
+            await self._wait_until_none(network, lambda _: True, _RECALL_S)
         except FailedPrecondition:
             await self._registry.change_networks(
                 lambda found: changes.with_leaving_mark(found, network, leaving=False)
@@ -125,6 +132,24 @@ class StoreModeService:
         await self._registry.change_networks(lambda found: changes.without_network(found, network))
         await self._keyring.drop(network.meta.id)
         return control.RemoveResponse(id=network.meta.id)
+
+    async def _wait_until_none(
+        self, network: types.Network, is_obstacle: Callable[[shared.SharedEndpoint], bool], timeout_s: float
+    ) -> None:
+        """Raise InUse if one of the network's endpoints is still an obstacle after that time."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while True:
+            changed = self._registry.changed
+            obstacles = list(filter(is_obstacle, await self._endpoints(network)))
+            if not obstacles or loop.time() >= deadline:
+                return changes.check_empty(network, obstacles)
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    await changed.wait()
+
+    def _is_in_use(self, endpoint: shared.SharedEndpoint) -> bool:
+        return not (is_retained(endpoint) and self._registry.cache.is_present(endpoint.task.node_id))
 
     async def list_keys(self, request: control.ListKeysRequest) -> control.ListKeysResponse:
         """Return the rotation status of each encrypted network, from the cache."""
@@ -174,7 +199,7 @@ class StoreModeService:
         cache = self._registry.cache
         scopes = {network_id: read_scope(each) for network_id, each in cache.keys.items()}
         for network_id, scope in scopes.items():
-            scope.meta.version = cache.rows[KEYS + network_id][1]
+            scope.meta.version = cache.version_of(KEYS + network_id)
         return scopes
 
     async def list_endpoints(self, request: local.ListEndpointsRequest) -> local.ListEndpointsResponse:
@@ -190,31 +215,46 @@ class StoreModeService:
 
     async def disconnect(self, request: local.DisconnectRequest) -> local.DisconnectResponse:
         network = await self.get_network(control.GetRequest(ref=request.network))
-        endpoint = find_endpoint(await self._endpoints(network), network, request.name)
-        host_id, endpoint_id = endpoint.task.node_id, endpoint.task.meta.id
-        if host_id == self._registry.host_id:
-            self._local.end(endpoint_id)
-            return local.DisconnectResponse()
-        host = self._registry.cache.host_of(host_id)
-        where = host.hostname if host is not None else host_id
-        if self._registry.cache.is_present(host_id):
+        endpoint = changes.find_endpoint(
+            await self._endpoints(network), network, request.name, self._registry.host_id
+        )
+        holder, name = claimant(endpoint), name_of(endpoint)
+        host = self._registry.cache.host_of(holder.host_id)
+        where = host.hostname if host is not None else holder.host_id
+        if holder.host_id == self._registry.host_id:
+            self._disconnect_own(self._local.by_id.get(holder.endpoint_id, endpoint), network)
+        elif self._registry.cache.is_present(holder.host_id):
             raise FailedPrecondition(
-                f"{endpoint.name} runs on host {where}", hint="Run the same command on that host."
+                f"{name} runs on host {where}", hint="Run the same command on that host."
             )
-        if not request.force:
+        elif not request.force:
             raise FailedPrecondition(
-                f"{endpoint.name} is on host {where}, which is silent and may still use its address",
-                hint="Its address is released after 10 minutes of silence, or immediately with --force. Use "
-                "--force only if the host will not return with the endpoint running.",
+                f"{name} is on host {where}, which is silent and may still use its address",
+                hint="Release the address with --force, but only if the host will not return with the "
+                "endpoint running.",
             )
-        for key in claims(endpoint):
-            await self._registry.delete(key)
+        else:
+            await free_endpoint(self._registry, holder)
         return local.DisconnectResponse()
+
+    def _disconnect_own(self, endpoint: shared.SharedEndpoint, network: types.Network) -> None:
+        if is_container(endpoint) and not is_retained(endpoint):
+            name = name_of(endpoint)
+            raise FailedPrecondition(
+                f"{name} was connected to network {network.name} by its container runtime",
+                hint=f"Stop it, or let the runtime do it: `docker network disconnect {network.name} {name}`.",
+            )
+        self._local.end(endpoint.task.meta.id)
+
+    async def remove_host(self, host_id: str) -> None:
+        """Remove a silent host, and free its addresses. Raise FailedPrecondition if it is not silent."""
+        if (host := self._registry.cache.host_of(host_id)) is not None:
+            await free_host(self._registry, host)
 
     async def _endpoints(self, network: types.Network) -> list[shared.SharedEndpoint]:
         """Read the network's endpoints from the store."""
-        stored = await self._registry.read_prefix(f"{ENDPOINTS}{network.meta.id}/")
-        return list(stored.endpoints.get(network.meta.id, {}).values())
+        records = await self._registry.records(f"{ENDPOINTS}{network.meta.id}/")
+        return [each for each in records.values() if isinstance(each, shared.SharedEndpoint)]
 
 
 def network_rpcs(service: Callable[[], StoreModeService]) -> grpc.GenericRpcHandler:
