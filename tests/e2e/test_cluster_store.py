@@ -105,12 +105,9 @@ def test_swarm_mode_and_a_cluster_store_exclude_each_other(hosts: Hosts) -> None
     assert EXCLUSIVE in hosts.lab.run("m1", argv).stderr
 
 
-def test_migrate_copies_network_to_swarm_and_prints_service_commands(
-    hosts: Hosts, web: tuple[int, str]
-) -> None:
+def test_migrate_copies_network_to_swarm(hosts: Hosts, web: tuple[int, str]) -> None:
     assert hosts.run("h1", *MANAGER, "network", "inspect", "blue").returncode == 1  # not in the swarm yet
-    output = hosts.ok("h1", *MANAGER, "network", "migrate", "blue").splitlines()
-    assert output[1:] == ["swarmnet service create --name web --network blue IMAGE COMMAND..."]
+    assert hosts.ok("h1", *MANAGER, "network", "migrate", "blue") == "network blue is in the swarm"
     (in_swarm,), (in_store,) = (
         json.loads(hosts.ok("h1", *to, "network", "inspect", "blue")) for to in (MANAGER, ())
     )

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, TextIO
 
 import click
@@ -15,10 +14,13 @@ from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import DockerCommand
-from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.network.networks import ENCRYPTED
 
 SCOPE: Final = "global"
 """Docker's scope name for networks in a cluster store."""
+_SETTINGS: Final = ("Name", "Driver", "IPAM", "Internal", "Options", "Labels")
+"""The fields of `network inspect` that `network create` sets. The subnets imply IPv6."""
 
 
 def store_document(session: Session, network: types.Network) -> Mapping[str, Any]:
@@ -71,11 +73,10 @@ def disconnect(session: Session, *, network: str, container: str, force: bool) -
               help="Read the output of `network inspect` from a file; - for stdin.")  # fmt: skip
 @click.pass_obj
 def migrate(session: Session, *, network: str, file: TextIO | None) -> None:
-    """Copy a cluster-store network into the swarm, with its name, subnets, options and labels.
+    """Copy a cluster-store network into the swarm, as an attachable network with the same settings.
 
     The network is read through this host's worker, or from --from on a host without the store. Select the
-    swarm with -H or --context. The command prints a `service create` command for each container on the
-    network. The original network is not changed.
+    swarm with -H or --context. The original network and its containers are not changed.
 
     \b
     Example:
@@ -83,25 +84,31 @@ def migrate(session: Session, *, network: str, file: TextIO | None) -> None:
       swarmnet -H 192.0.2.1:2377 network migrate my-network
     """
     inspected = _read(file, network) if file is not None else _inspect_local(session, network)
-    unmanaged = list(inspected.get("Containers", {}).values())
-    session.manager.GetCluster(control_pb2.GetClusterRequest())
-    _check_names(session, unmanaged)
-    request = control_pb2.CreateNetworkRequest(
-        name=inspected["Name"],
-        driver=inspected["Driver"],
-        options=inspected["Options"],
-        subnets=[each["Subnet"] for each in inspected["IPAM"]["Config"]],
-        labels=inspected["Labels"],
-        internal=inspected["Internal"],
-    )
+    cluster = session.manager.GetCluster(control_pb2.GetClusterRequest()).cluster
     try:
+        request = _request_for_copy(inspected)
+        overrides_default = cluster.encrypt_by_default and ENCRYPTED not in request.options
+        if overrides_default:
+            request.options[ENCRYPTED] = "false"
         session.manager.CreateNetwork(request)
     except InvalidArgument as error:
         how = "To change the copy, edit the output of `swarmnet network inspect`, and pass it with --from."
         raise InvalidArgument(error.message, hint=f"{error.hint} {how}".strip()) from None
     echo(f"network {request.name} is in the swarm")
-    for line in _commands(request.name, unmanaged):
-        echo(line)
+    if overrides_default:
+        echo(
+            "Warning: like the original, it is not encrypted, although this swarm encrypts by default. To "
+            f"encrypt it, run `swarmnet network update --opt encrypted {request.name}` on a manager.",
+            err=True,
+        )
+
+
+def _request_for_copy(inspected: Mapping[str, Any]) -> control_pb2.CreateNetworkRequest:
+    """Return the request for a network's copy. It is attachable, since containers use every store network."""
+    from swarmnet.core.docker.networks import network_request
+
+    settings = {name: inspected[name] for name in _SETTINGS if name in inspected}
+    return network_request(settings | {"Attachable": True})
 
 
 def _inspect_local(session: Session, ref: str) -> Mapping[str, Any]:
@@ -141,22 +148,3 @@ def _read(file: TextIO, ref: str) -> Mapping[str, Any]:
         )
     network: Mapping[str, Any] = matches[0]
     return network
-
-
-def _check_names(session: Session, unmanaged: list[Mapping[str, Any]]) -> None:
-    """Raise AlreadyExists if a container has the same name as an existing service."""
-    services = session.manager.ListServices(control_pb2.ListRequest())
-    taken = {each.service.spec.name for each in services.services} & {each["Name"] for each in unmanaged}
-    if taken:
-        raise AlreadyExists(
-            f"services with these names already exist: {', '.join(sorted(taken))}",
-            hint="Disconnect these containers, and connect them under other names.",
-        )
-
-
-def _commands(network: str, unmanaged: list[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield a `service create` command for each container, with placeholders if its image is unknown."""
-    for entry in unmanaged:
-        what = shlex.join([entry["Image"], *entry["Command"]]) if entry["Image"] else "IMAGE COMMAND..."
-        options = ["--name", entry["Name"], "--network", network]
-        yield f"swarmnet service create {shlex.join(options)} {what}"
