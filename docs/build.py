@@ -166,23 +166,25 @@ def _commands(group: click.Group, path: str) -> Iterator[tuple[str, click.Comman
 def metrics_page() -> list[str]:
     """List the metrics that the daemons expose for the unit tests' readings, which fill every family."""
     sys.path.insert(0, str(ROOT))
-    from tests.unit.metric_readings import families, manager_reading, worker_reading
+    from tests.unit.metric_readings import families, manager_reading, store_reading, worker_reading
 
-    of_manager, of_worker = (
+    of_manager, of_worker, of_store = (
         {_metric_row(family) for family in families(reading) if family.name.startswith("swarmnet_")}
-        for reading in (manager_reading(), worker_reading())
+        for reading in (manager_reading(), worker_reading(), store_reading())
     )
     lines = [
         "# Metrics",
         "",
         "Both daemons also export Prometheus's standard `process_*` metrics.",
         "See [Monitoring](monitoring.md#metrics-and-health-endpoints) for the endpoints.",
+        "A worker in store mode lacks the metrics of sessions, certificates, gossip and local restarts.",
         "",
     ]
     for title, rows in (
         ("Manager", of_manager - of_worker),
         ("Worker", of_worker - of_manager),
         ("Both daemons", of_manager & of_worker),
+        ("Worker in store mode", of_store - of_worker),
     ):
         lines += [f"## {title}", "", *_table(("Metric", "Type", "Labels", "Description"), sorted(rows))]
     return lines

@@ -3,10 +3,17 @@ groups:
   - name: swarmnet-managers
     rules:
       - alert: SwarmnetNoLeader
-        # Also fires if no manager reports at all, unless a visible worker still has a session.
+        # Also fires if no manager reports at all, unless a visible worker still has a session, or all workers of
+        # the last day were in store mode.
         expr: >-
           max(swarmnet_raft_has_leader) == 0
-          or (absent(swarmnet_raft_has_leader) unless on () max(swarmnet_worker_session_up) == 1)
+          or (
+            absent(swarmnet_raft_has_leader)
+            unless on () max(swarmnet_worker_session_up) == 1
+            unless on () (
+              last_over_time(swarmnet_worker_store_up[1d]) unless on () last_over_time(swarmnet_worker_session_up[1d])
+            )
+          )
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -57,6 +64,13 @@ groups:
         annotations:
           summary: "The worker {{ $labels.instance }} cannot reach any manager"
           fix: Allow 2377/tcp from the worker to the managers. Run `swarmnet info` on the worker for the last error.
+      - alert: SwarmnetStoreLost
+        expr: swarmnet_worker_store_up == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The worker {{ $labels.instance }} has lost its cluster store"
+          fix: Run `swarmnet status` on that host for the cause. Traffic continues, but new containers cannot connect.
       - alert: SwarmnetCertificateNotRenewed
         # Nodes renew with at least a fifth of the lifetime left. After the lifetime is changed, use the shortest
         # recent value until all certificates are renewed.
@@ -114,6 +128,7 @@ groups:
             boots, because its keys change. Reordering is another cause: a packet that over 4,096 others have overtaken,
             as in a congested queue, fails authentication too.
       - alert: SwarmnetKeyRotationOverdue
+        # This and the next apply to swarms and to store mode.
         expr: time() - min by (scope) (swarmnet_key_rotation_due_timestamp_seconds > 0) > 900
         for: 1m
         labels: {severity: critical}

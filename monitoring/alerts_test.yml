@@ -137,3 +137,54 @@ tests:
         exp_samples:
           - {labels: '{alertname="SwarmnetCertificateNotRenewed"}', value: 1}
           - {labels: '{alertname="SwarmnetKeyRotationOverdue"}', value: 1}
+  # Store mode. A healthy host raises nothing, and one whose worker stops raises no alert about a swarm.
+  - interval: 30s
+    input_series:
+      - series: swarmnet_worker_store_up{instance="h1"}
+        values: 1x20 stale
+      - series: swarmnet_workers{instance="h1", state="ready"}
+        values: 2x20 stale
+      - series: swarmnet_key_rotation_due_timestamp_seconds{instance="h1", scope="blue"}
+        values: 43200x20 stale
+      - series: swarmnet_key_rotation_waiting_nodes{instance="h1", scope="blue"}
+        values: 0x20 stale
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 9m}
+      - {expr: ALERTS, eval_time: 30m}
+  # h1 loses the store. h2 still has it, and sees a rotation wait for h1 and another that never starts.
+  - interval: 30s
+    input_series:
+      - series: swarmnet_worker_store_up{instance="h1"}
+        values: 1 1 0x60
+      - series: swarmnet_worker_store_up{instance="h2"}
+        values: 1x62
+      - series: swarmnet_key_rotation_waiting_nodes{instance="h2", scope="blue"}
+        values: 0x9 1x52
+      - series: swarmnet_key_rotation_due_timestamp_seconds{instance="h2", scope="red"}
+        values: 600x62
+    alert_rule_test:
+      - {eval_time: 2m, alertname: SwarmnetStoreLost}
+      - eval_time: 3m
+        alertname: SwarmnetStoreLost
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: h1}
+            exp_annotations:
+              summary: The worker h1 has lost its cluster store
+              fix: Run `swarmnet status` on that host for the cause. Traffic continues, but new containers cannot connect.
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="SwarmnetStoreLost"}', value: 1}
+          - {labels: '{alertname="SwarmnetKeyRotationWaits"}', value: 1}
+          - {labels: '{alertname="SwarmnetKeyRotationOverdue"}', value: 1}
+  # A store-mode host does not hide the loss of a swarm's managers.
+  - interval: 30s
+    input_series:
+      - series: swarmnet_worker_store_up{instance="h1"}
+        values: 1x12
+      - series: swarmnet_raft_has_leader{instance="m1"}
+        values: 1 1 stale
+      - series: swarmnet_worker_session_up{instance="w1"}
+        values: 1 1 0x10
+    promql_expr_test: *no_leader

@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.unit.local_raft import put
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.local_pb2 import StoreStatus
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.core.schema import new_state
@@ -42,23 +43,46 @@ def manager_reading() -> of_manager.Reading:
     return of_manager.Reading(raft, {"BAD_TOKEN": 3}, lag=LoopLag(), swarm=swarm)
 
 
-def worker_reading() -> of_worker.Reading:
-    """Return the reading of a worker with one tunnel in two epochs."""
+def _host_reading() -> of_worker.HostReading:
     use = SaUse(packets=5, octets=500, replay_window=1, replayed=2, integrity_failed=4)
     tunnels = tuple(Tunnel("w2", epoch, Role.CURRENT, (1, 2), use, use) for epoch in (1, 2))
-    member = of_worker.MemberReading(
-        session=True,
+    return of_worker.HostReading(
         tasks={"running": 2},
-        members=(Rumor("w1", "", 1, State.ALIVE), Rumor("w2", "", 1, State.DEAD)),
-        gossip={"received": 3},
         kernel={"XfrmInTmplMismatch": 20, "XfrmInNoPols": 1, "XfrmOutPolBlock": 2, "esp_sas": 4},
         tunnels=(NetworkTunnels("net", 2, True, tunnels),),
-        certificate_end_s=7,
         policy={"net": {"allowed": 9, "denied": 3, "would_deny": 0, "skipped": 1}},
+        dns_limits={},
         quota_drops={"conntrack": 2},
+        port_denials=0,
+        egress_evictions=0,
+    )
+
+
+def worker_reading() -> of_worker.Reading:
+    """Return the reading of a worker with one tunnel in two epochs."""
+    member = of_worker.MemberReading(
+        host=_host_reading(),
+        session=True,
+        members=(Rumor("w1", "", 1, State.ALIVE), Rumor("w2", "", 1, State.DEAD)),
+        gossip={"received": 3},
+        certificate_end_s=7,
         local_restarts={"web": 2},
     )
     return of_worker.Reading(member)
+
+
+def store_reading() -> of_worker.Reading:
+    """Return the reading of a store-mode worker with a blocked path and a rotation that waits."""
+    status = StoreStatus(connected=True)
+    for name in ("h1", "h2"):
+        status.nodes.add(
+            node=types.Node(meta=types.Meta(id=name), hostname=name, state=types.NODE_STATE_READY)
+        )
+    status.nodes[0].node.capabilities.conditions.add(
+        kind=types.CONDITION_KIND_BLOCKED, peer_node_id="h2", transport=types.TRANSPORT_VXLAN, port=4789
+    )
+    status.keys.add(name="blue", waiting_for=["h2"]).scope.due_at.FromSeconds(9)
+    return of_worker.Reading(of_worker.StoreReading(_host_reading(), status))
 
 
 def families(reading: of_manager.Reading | of_worker.Reading) -> list[Metric]:

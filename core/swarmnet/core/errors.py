@@ -45,6 +45,7 @@ class Cause(StrEnum):
     NOT_LOCKED = "NOT_LOCKED"
     OLDER_MANAGER = "OLDER_MANAGER"
     SESSION_LIMIT = "SESSION_LIMIT"
+    STORE_MODE = "STORE_MODE"
     TOKEN_ROLE = "TOKEN_ROLE"  # noqa: S105
     UNCONFIRMED_WORKER = "UNCONFIRMED_WORKER"
     UNKNOWN_QUESTION = "UNKNOWN_QUESTION"
@@ -156,6 +157,19 @@ class NotSupportedHere(FailedPrecondition):
 
 class NotAManager(FailedPrecondition):
     reason = "NOT_A_MANAGER"
+
+    @classmethod
+    def in_store_mode(cls) -> Self:
+        """Return the error for a command that needs a swarm, on a host that uses a cluster store."""
+        return cls(
+            "This node is not a swarm manager. This command needs a swarm, and this host is in store mode.",
+            hint="Run `swarmnet status` to see the store's cluster, or select a swarm with --context. To "
+            "move this host to a swarm, see docs/store-migration.md.",
+        ).with_details(cause=Cause.STORE_MODE)
+
+    @property
+    def is_store_mode(self) -> bool:
+        return self.details.get("cause") == Cause.STORE_MODE
 
 
 class Unauthenticated(SwarmnetError):

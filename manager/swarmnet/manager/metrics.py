@@ -20,6 +20,7 @@ from swarmnet.core.network.conditions import current, kind_name, subject_of
 from swarmnet.core.orchestrator.task_table import all_tasks
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import seconds
+from swarmnet.host.daemon.cluster_metrics import cluster_metrics
 from swarmnet.host.daemon.metrics import labelled
 from swarmnet.manager.lag import LoopLag
 from swarmnet.manager.raft.status import Histogram, RaftMetrics, RaftStatus
@@ -149,14 +150,13 @@ def _swarm_metrics(swarm: SwarmReading) -> Iterator[Metric]:
         return labelled(GaugeMetricFamily, f"swarmnet_{name}", help_, labels, values)
 
     ends_s = swarm.certificates_end_s
-    yield gauges("workers", "Workers of the swarm.", ("state",), swarm.workers)
+    yield from cluster_metrics(
+        workers=swarm.workers,
+        conditions=swarm.conditions,
+        rotations_due_s=swarm.rotations_due_s,
+        waiting=swarm.waiting,
+    )
     yield gauges("tasks", "Tasks of the swarm; `unreachable` on a silent node.", ("state",), swarm.tasks)
-    help_ = "1 while a worker reports the condition. If blocked, `subject` from `peer` does not reach `node`."
-    yield gauges("node_condition", help_, ("node", "kind", "peer", "subject"), swarm.conditions)
-    due = "Time of the scope's next scheduled key rotation."
-    yield gauges("key_rotation_due_timestamp_seconds", due, ("scope",), swarm.rotations_due_s)
-    waiting = "Nodes that a rotation waits for; reported by the leader only."
-    yield gauges("key_rotation_waiting_nodes", waiting, ("scope",), swarm.waiting)
     yield gauges("certificate_expiry_timestamp_seconds", "Certificate expiry time.", ("node",), ends_s)
     yield GaugeMetricFamily(
         "swarmnet_certificate_lifetime_seconds",

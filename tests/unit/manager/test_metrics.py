@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.metric_readings import families, manager_reading, worker_reading
+from tests.unit.metric_readings import families, manager_reading, store_reading, worker_reading
 
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.host.daemon.metrics import _respond, parse_loopback_address
@@ -56,6 +56,19 @@ def test_worker_exports_tunnel_and_guard_metrics() -> None:
     assert values["swarmnet_gossip_members{'state': 'dead'}"] == 1
 
 
+def test_store_mode_exports_the_hosts_metrics_and_none_that_only_a_swarm_has() -> None:
+    values = samples(store_reading())
+    assert values["swarmnet_worker_store_up"] == 1
+    assert values["swarmnet_tunnel_epoch{'network': 'net', 'peer': 'w2'}"] == 2
+    assert values["swarmnet_workers{'state': 'ready'}"] == 2
+    assert values["swarmnet_key_rotation_waiting_nodes{'scope': 'blue'}"] == 1
+    assert values["swarmnet_key_rotation_due_timestamp_seconds{'scope': 'blue'}"] == 9
+    blocked = {"kind": "blocked", "node": "h1", "peer": "h2", "subject": "UDP port 4789"}
+    assert values[f"swarmnet_node_condition{blocked}"] == 1
+    assert not [name for name in values if re.search("session|certificate|gossip", name)]
+    assert store_reading().not_ready_reason() == ""
+
+
 def test_scrape_fails_with_503_if_the_kernel_cannot_be_read() -> None:
     def read() -> of_worker.Reading:
         raise OSError(105, "No buffer space available")
@@ -75,7 +88,7 @@ def known() -> set[str]:
     """Return the name of every exported sample, as queries spell it."""
     return {
         name.partition("{")[0]
-        for reading in (manager_reading(), worker_reading())
+        for reading in (manager_reading(), worker_reading(), store_reading())
         for name in samples(reading)
     }
 

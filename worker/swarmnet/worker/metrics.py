@@ -1,16 +1,22 @@
-"""The worker's Prometheus metrics: tunnels, gossip, tasks and the manager session."""
+"""The worker's Prometheus metrics: tunnels, gossip, tasks, and the manager session or cluster store."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from swarmnet.api.v1.local_pb2 import StoreStatus
+from swarmnet.api.v1.types_pb2 import NodeState
+from swarmnet.core.network.conditions import kind_name, subject_of
 from swarmnet.core.network.enforcement.ruleset import SKIPPED, VERDICTS
 from swarmnet.core.network.gossip.members import Rumor
+from swarmnet.core.network.kvstore.overview import own_conditions
+from swarmnet.core.text.timestamps import seconds
+from swarmnet.host.daemon.cluster_metrics import cluster_metrics
 from swarmnet.host.daemon.metrics import labelled
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels
 
@@ -22,48 +28,68 @@ _PLAINTEXT: Final = {
 
 
 @dataclass(frozen=True, slots=True)
+class HostReading:
+    """The metric values that a worker has in a swarm and in store mode. `kernel` has counters by name."""
+
+    tasks: Mapping[str, int]
+    kernel: Mapping[str, int]
+    tunnels: tuple[NetworkTunnels, ...]
+    policy: Mapping[str, Mapping[str, int]]
+    """The packet counters of each network that has a policy, by network ID."""
+    dns_limits: Mapping[str, int]
+    quota_drops: Mapping[str, int]
+    port_denials: int
+    egress_evictions: int
+
+
+@dataclass(frozen=True, slots=True)
 class MemberReading:
     """The metric values of a worker in a swarm.
 
-    `kernel` and `gossip` are counters by name, `session` is True while a manager is connected, and
-    `certificate_end_s` is a Unix time.
+    `gossip` has counters by name, `session` is True while a manager is connected, and `certificate_end_s` is
+    a Unix time.
     """
 
+    host: HostReading
     session: bool
-    tasks: Mapping[str, int]
     members: tuple[Rumor, ...]
     gossip: Mapping[str, int]
-    kernel: Mapping[str, int]
-    tunnels: tuple[NetworkTunnels, ...]
     certificate_end_s: float
-    local_restarts: Mapping[str, int] = field(default_factory=dict)
-    policy: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
-    """The packet counters of each network that has a policy, by network ID."""
-    dns_limits: Mapping[str, int] = field(default_factory=dict)
-    quota_drops: Mapping[str, int] = field(default_factory=dict)
-    port_denials: int = 0
-    egress_evictions: int = 0
+    local_restarts: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class StoreReading:
+    """The metric values of a worker in store mode."""
+
+    host: HostReading
+    status: StoreStatus
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
     """A snapshot of a worker for its metrics and readiness endpoints.
 
-    `member` is None outside a swarm; `outside` is then the reason for not being ready.
+    `member` is None outside a swarm or a cluster store.
     """
 
-    member: MemberReading | None = None
+    member: MemberReading | StoreReading | None = None
     error: str = ""
-    outside: str = "this worker is not part of a swarm"
 
     def not_ready_reason(self) -> str:
         """Return the reason that the worker is not ready, or an empty string."""
         if self.member is None:
-            return self.error or self.outside
-        return self.error or ("" if self.member.session else "no manager has a session with this worker")
+            return self.error or "this worker is not part of a swarm"
+        lacks_session = isinstance(self.member, MemberReading) and not self.member.session
+        return self.error or ("no manager has a session with this worker" if lacks_session else "")
 
-    def families(self) -> Iterable[Metric]:
-        return _member_metrics(self.member) if self.member is not None else ()
+    def families(self) -> Iterator[Metric]:
+        if isinstance(self.member, MemberReading):
+            yield from _member_metrics(self.member)
+        if isinstance(self.member, StoreReading):
+            yield from _store_metrics(self.member.status)
+        if self.member is not None:
+            yield from _host_metrics(self.member.host)
 
 
 def _member_metrics(member: MemberReading) -> Iterator[Metric]:
@@ -73,8 +99,6 @@ def _member_metrics(member: MemberReading) -> Iterator[Metric]:
         "When this node's certificate expires.",
         member.certificate_end_s,
     )
-    states = {(state,): count for state, count in member.tasks.items()}
-    yield labelled(GaugeMetricFamily, "swarmnet_worker_tasks", "Tasks on this node.", ("state",), states)
     restarts = {(service,): count for service, count in member.local_restarts.items()}
     help_ = "How often this node's current tasks have restarted in place, while it had no leader."
     yield labelled(GaugeMetricFamily, "swarmnet_worker_local_restarts", help_, ("service",), restarts)
@@ -90,7 +114,28 @@ def _member_metrics(member: MemberReading) -> Iterator[Metric]:
         ("kind",),
         counts,
     )
-    dropped = {(key,): sum(member.kernel.get(name, 0) for name in names) for key, names in _PLAINTEXT.items()}
+
+
+def _store_metrics(status: StoreStatus) -> Iterator[Metric]:
+    yield _gauge(
+        "store_up", "In store mode: 1 while this worker is connected to the store.", status.connected
+    )
+    states = (NodeState.Name(each.node.state).removeprefix("NODE_STATE_").lower() for each in status.nodes)
+    yield from cluster_metrics(
+        workers=Counter((state,) for state in states),
+        conditions={
+            (host, kind_name(each), peer, subject_of(each)): 1
+            for each, host, peer, _ in own_conditions(status.nodes)
+        },
+        rotations_due_s={(each.name,): seconds(each.scope.due_at) for each in status.keys},
+        waiting={(each.name,): len(each.waiting_for) for each in status.keys},
+    )
+
+
+def _host_metrics(host: HostReading) -> Iterator[Metric]:
+    states = {(state,): count for state, count in host.tasks.items()}
+    yield labelled(GaugeMetricFamily, "swarmnet_worker_tasks", "Tasks on this node.", ("state",), states)
+    dropped = {(key,): sum(host.kernel.get(name, 0) for name in names) for key, names in _PLAINTEXT.items()}
     yield labelled(
         CounterMetricFamily,
         "swarmnet_plaintext_dropped",
@@ -98,21 +143,21 @@ def _member_metrics(member: MemberReading) -> Iterator[Metric]:
         ("direction",),
         dropped,
     )
-    errors = {(name,): count for name, count in member.kernel.items() if name.startswith("Xfrm")}
+    errors = {(name,): count for name, count in host.kernel.items() if name.startswith("Xfrm")}
     help_ = "Packets that IPsec dropped, by kernel counter name."
     yield labelled(CounterMetricFamily, "swarmnet_xfrm_errors", help_, ("name",), errors)
-    hits = {(name,): count for name, count in member.dns_limits.items()}
+    hits = {(name,): count for name, count in host.dns_limits.items()}
     help_ = "Times that a task's DNS queries hit a limit."
     yield labelled(CounterMetricFamily, "swarmnet_dns_limit_hits", help_, ("limit",), hits)
-    drops = {(name,): count for name, count in member.quota_drops.items()}
+    drops = {(name,): count for name, count in host.quota_drops.items()}
     help_ = "Packets of tasks that a quota dropped."
     yield labelled(CounterMetricFamily, "swarmnet_quota_dropped_packets", help_, ("quota",), drops)
     help_ = "Packets dropped because their client is not among a published port's sources."
-    yield CounterMetricFamily("swarmnet_port_denied_packets", help_, member.port_denials)
+    yield CounterMetricFamily("swarmnet_port_denied_packets", help_, host.port_denials)
     help_ = "Addresses that an egress rule allowed by name, and that were evicted at a limit."
-    yield CounterMetricFamily("swarmnet_egress_evicted_addresses", help_, member.egress_evictions)
-    yield from _tunnel_metrics(member.tunnels)
-    yield from _policy_metrics(member.policy)
+    yield CounterMetricFamily("swarmnet_egress_evicted_addresses", help_, host.egress_evictions)
+    yield from _tunnel_metrics(host.tunnels)
+    yield from _policy_metrics(host.policy)
 
 
 def _policy_metrics(networks: Mapping[str, Mapping[str, int]]) -> Iterator[Metric]:

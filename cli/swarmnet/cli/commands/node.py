@@ -133,6 +133,8 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 
     A worker on a manager's host counts as a manager for constraints. SAME HOST AS shows such pairs.
 
+    In store mode, it lists the hosts of the cluster store, and * marks this one. A silent host is Down.
+
     \b
     Example:
       swarmnet node ls --filter role=worker --format '{{.Hostname}} {{.Status}}'
@@ -333,6 +335,8 @@ def _change_role(session: Session, ref: str, role: str) -> str:
 def rm(session: Session, nodes: tuple[str, ...], force: bool) -> None:
     """Remove one or more nodes that are down. The keys that they held are rotated immediately.
 
+    In store mode, it removes a silent host, and frees the addresses and names of its containers.
+
     \b
     Example:
       swarmnet node rm w3
@@ -420,8 +424,17 @@ def _row(view: control_pb2.NodeView, same_host_as: str = "") -> Row:
 
 def inspector(session: Session) -> Callable[[str], Mapping[str, Any]]:
     """Return a function that fetches a node's `inspect` document."""
-    cluster = cache(lambda: session.manager.GetCluster(control_pb2.GetClusterRequest()).cluster)
-    return lambda ref: document(find_node(session, ref), cluster().root_certificate_pem)
+    root_pem = cache(lambda: _root_pem(session))
+    return lambda ref: document(find_node(session, ref), root_pem())
+
+
+def _root_pem(session: Session) -> str:
+    try:
+        return session.manager.GetCluster(control_pb2.GetClusterRequest()).cluster.root_certificate_pem
+    except NotAManager as error:
+        if not error.is_store_mode:
+            raise
+        return ""
 
 
 def document(found: NamedNode, root_pem: str = "") -> Mapping[str, Any]:
@@ -528,10 +541,12 @@ def _summary(found: NamedNode) -> list[tuple[str, object]]:
         lines.append(("Manager on its host", node.host_manager_id))
     if capabilities.network_only:
         lines.append(("Network only", "yes"))
+    lines.append(("Data path address", node.data_path_address))
+    if not node.HasField("capabilities"):  # a cluster store has none of other hosts
+        return lines
     esp = "yes" if capabilities.esp else f"no: {'. '.join(capabilities.esp_reason.splitlines())}"
     return [
         *lines,
-        ("Data path address", node.data_path_address),
         ("ESP", esp),
         ("Kernel", capabilities.kernel),
         *(

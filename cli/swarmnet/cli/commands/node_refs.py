@@ -7,17 +7,23 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.connection.session import Session
+from swarmnet.core.errors import NotAManager
 from swarmnet.core.identity.hosts import NamedNode, named_node, worker_id_on_host
 
 SELF: Final = "self"
 
 
 def manager_ref(session: Session, ref: str) -> str:
-    """Replace `self` with the manager's ID."""
+    """Replace `self` with the manager's ID, or in store mode with this host's."""
     if ref != SELF:
         return ref
-    # Up to 0.3.0, NodeView.self marks the leader, which may be another host.
-    return session.manager.GetRaftStatus(control.GetRaftStatusRequest()).node_id
+    try:
+        # Up to 0.3.0, NodeView.self marks the leader, which may be another host.
+        return session.manager.GetRaftStatus(control.GetRaftStatusRequest()).node_id
+    except NotAManager as error:
+        if not error.is_store_mode:
+            raise
+    return next(each.node.meta.id for each in session.manager.store_status().nodes if each.self)
 
 
 def worker_ref(session: Session, ref: str) -> str:

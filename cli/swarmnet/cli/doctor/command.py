@@ -8,12 +8,12 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.doctor import host_checks, swarm_health
+from swarmnet.cli.doctor import host_checks, store_health, swarm_health
 from swarmnet.cli.doctor.findings import EXIT_DEGRADED, Finding, is_degraded, print_findings
 from swarmnet.cli.output.durations import now_s
 from swarmnet.cli.output.printing import table_format_option
 from swarmnet.cli.parsing.groups import DockerCommand
-from swarmnet.core.errors import FailedPrecondition, SwarmLocked, Unavailable
+from swarmnet.core.errors import FailedPrecondition, NotAManager, SwarmLocked, Unavailable
 
 STATE_DIR = "/var/lib/swarmnet"
 
@@ -23,7 +23,7 @@ STATE_DIR = "/var/lib/swarmnet"
 @table_format_option
 @click.pass_obj
 def doctor(session: Session, *, host_only: bool, format_: str) -> None:
-    """Diagnose problems with this host and, if a manager is reachable, with the swarm.
+    """Diagnose problems with this host and, if it can be reached, with the swarm or the store's cluster.
 
     Tests the kernel's tunnels and encryption, capabilities, ports, MTU, clocks, disks, certificates and
     gossip. The exit status is 0 if all checks pass, and 2 otherwise.
@@ -47,7 +47,10 @@ def _swarm(session: Session) -> Iterator[Finding]:
         yield Finding("swarm", "this manager is locked", "problem", error.hint or "`swarmnet swarm unlock`")
         return
     except (FailedPrecondition, Unavailable) as error:
-        yield Finding("swarm", f"not checked: {error.message}", "ok")
+        if isinstance(error, NotAManager) and error.is_store_mode:
+            yield from _cluster_store(session)
+        else:
+            yield Finding("swarm", f"not checked: {error.message}", "ok")
         return
     yield from swarm_health.findings(swarm, now_s())
     if swarm.raft.leader_id:
@@ -57,3 +60,10 @@ def _swarm(session: Session) -> Iterator[Finding]:
         request = control_pb2.GetHealthRequest()
         health = session.manager.GetHealth(request)
         yield from swarm_health.host_findings(health)
+
+
+def _cluster_store(session: Session) -> Iterator[Finding]:
+    try:
+        yield from store_health.cluster_findings(session.manager.store_status(), now_s())
+    except (FailedPrecondition, Unavailable) as error:
+        yield Finding("hosts", f"not checked: {error.message}", "ok")

@@ -315,11 +315,32 @@ class NodeProbes(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UntestedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NODE_ID_FIELD_NUMBER: _builtins.int
     HOSTNAME_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
     PLAINTEXT_SENDERS_FIELD_NUMBER: _builtins.int
+    UNTESTED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     error: _builtins.str
@@ -332,6 +353,12 @@ class NodeProbes(_message.Message):
         lower bound of its packets. Since 0.6.0
         """
 
+    @_builtins.property
+    def untested(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """In store mode, where only the called host captures: the network's other hosts that it could not test, by id,
+        each with a sentence that names it and the reason. Since 0.8.0
+        """
+
     def __init__(
         self,
         *,
@@ -340,10 +367,11 @@ class NodeProbes(_message.Message):
         error: _builtins.str = ...,
         peers: _abc.Iterable[Global___PeerProbes] | None = ...,
         plaintext_senders: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        untested: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "hostname", b"hostname", "node_id", b"node_id", "peers", b"peers", "plaintext_senders", b"plaintext_senders"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "hostname", b"hostname", "node_id", b"node_id", "peers", b"peers", "plaintext_senders", b"plaintext_senders", "untested", b"untested"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -362,6 +390,7 @@ class PeerProbes(_message.Message):
     SEEN_IN_FIELD_NUMBER: _builtins.int
     PLAINTEXT_OUT_FIELD_NUMBER: _builtins.int
     PLAINTEXT_IN_FIELD_NUMBER: _builtins.int
+    ANSWERED_FIELD_NUMBER: _builtins.int
     peer_node_id: _builtins.str
     peer_hostname: _builtins.str
     sent: _builtins.int
@@ -378,6 +407,10 @@ class PeerProbes(_message.Message):
     """outbound plaintext packets of the network seen on the underlay"""
     plaintext_in: _builtins.int
     """inbound plaintext packets of the network seen on the underlay"""
+    answered: _builtins.bool
+    """Set only in store mode, where the peer sends no counts: one of its containers answered pings during the test.
+    Since 0.8.0
+    """
     def __init__(
         self,
         *,
@@ -390,11 +423,14 @@ class PeerProbes(_message.Message):
         seen_in: _builtins.int = ...,
         plaintext_out: _builtins.int = ...,
         plaintext_in: _builtins.int = ...,
+        answered: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_answered", b"_answered", "answered", b"answered"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["decrypted", b"decrypted", "encrypted", b"encrypted", "peer_hostname", b"peer_hostname", "peer_node_id", b"peer_node_id", "plaintext_in", b"plaintext_in", "plaintext_out", b"plaintext_out", "seen_in", b"seen_in", "seen_out", b"seen_out", "sent", b"sent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_answered", b"_answered", "answered", b"answered", "decrypted", b"decrypted", "encrypted", b"encrypted", "peer_hostname", b"peer_hostname", "peer_node_id", b"peer_node_id", "plaintext_in", b"plaintext_in", "plaintext_out", b"plaintext_out", "seen_in", b"seen_in", "seen_out", b"seen_out", "sent", b"sent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__answered: _TypeAlias = _typing.Literal["answered"]  # noqa: Y015
+    _WhichOneofArgType__answered: _TypeAlias = _typing.Literal["_answered", b"_answered"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__answered) -> _WhichOneofReturnType__answered | None: ...
 
 Global___PeerProbes: _TypeAlias = PeerProbes  # noqa: Y015

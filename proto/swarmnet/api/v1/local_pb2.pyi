@@ -9,6 +9,7 @@ from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
+from swarmnet.api.v1 import control_pb2 as _control_pb2
 from swarmnet.api.v1 import shared_pb2 as _shared_pb2
 from swarmnet.api.v1 import types_pb2 as _types_pb2
 import builtins as _builtins
@@ -21,6 +22,147 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class GetStoreStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetStoreStatusRequest: _TypeAlias = GetStoreStatusRequest  # noqa: Y015
+
+@_typing.final
+class StoreStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AddressesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    URL_FIELD_NUMBER: _builtins.int
+    CONNECTED_FIELD_NUMBER: _builtins.int
+    STORE_ERROR_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    KEY_ERRORS_FIELD_NUMBER: _builtins.int
+    AUTHENTICATES_FIELD_NUMBER: _builtins.int
+    OLDER_HOST_IDS_FIELD_NUMBER: _builtins.int
+    KEYLESS_HOST_IDS_FIELD_NUMBER: _builtins.int
+    UNAUTHENTIC_FIELD_NUMBER: _builtins.int
+    UNAUTHENTIC_COUNT_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    connected: _builtins.bool
+    """otherwise the rest may be stale, and other hosts are UNKNOWN"""
+    store_error: _builtins.str
+    """why it is not connected; empty during the first attempt"""
+    authenticates: _builtins.bool
+    """records are authenticated, and new epochs have pair keys"""
+    unauthentic_count: _builtins.int
+    @_builtins.property
+    def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the other errors of this host's worker"""
+
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_control_pb2.NodeView]:
+        """DOWN = silent. Only this host has capabilities."""
+
+    @_builtins.property
+    def addresses(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """host id -> the number of its endpoints' addresses"""
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[_control_pb2.KeyView]: ...
+    @_builtins.property
+    def key_errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostKeyError]: ...
+    @_builtins.property
+    def older_host_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the hosts that keep that off, because they run a release before 0.8.0"""
+
+    @_builtins.property
+    def keyless_host_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """those that keep it off, because they lack this cluster's key file"""
+
+    @_builtins.property
+    def unauthentic(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the first 100 store keys that are ignored because they fail authentication"""
+
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        connected: _builtins.bool = ...,
+        store_error: _builtins.str = ...,
+        errors: _abc.Iterable[_builtins.str] | None = ...,
+        nodes: _abc.Iterable[_control_pb2.NodeView] | None = ...,
+        addresses: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        keys: _abc.Iterable[_control_pb2.KeyView] | None = ...,
+        key_errors: _abc.Iterable[Global___HostKeyError] | None = ...,
+        authenticates: _builtins.bool = ...,
+        older_host_ids: _abc.Iterable[_builtins.str] | None = ...,
+        keyless_host_ids: _abc.Iterable[_builtins.str] | None = ...,
+        unauthentic: _abc.Iterable[_builtins.str] | None = ...,
+        unauthentic_count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "authenticates", b"authenticates", "connected", b"connected", "errors", b"errors", "key_errors", b"key_errors", "keyless_host_ids", b"keyless_host_ids", "keys", b"keys", "nodes", b"nodes", "older_host_ids", b"older_host_ids", "store_error", b"store_error", "unauthentic", b"unauthentic", "unauthentic_count", b"unauthentic_count", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreStatus: _TypeAlias = StoreStatus  # noqa: Y015
+
+@_typing.final
+class HostKeyError(_message.Message):
+    """why a host has not installed a network's keys"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_ID_FIELD_NUMBER: _builtins.int
+    NETWORK_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    host_id: _builtins.str
+    network: _builtins.str
+    """its name"""
+    error: _builtins.str
+    def __init__(
+        self,
+        *,
+        host_id: _builtins.str = ...,
+        network: _builtins.str = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "host_id", b"host_id", "network", b"network"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostKeyError: _TypeAlias = HostKeyError  # noqa: Y015
 
 @_typing.final
 class GetTaskHostRequest(_message.Message):

@@ -814,6 +814,86 @@ class Endpoints:
             _registered_method=True)
 
 
+class ClusterStoreStub:
+    """Served by a worker on the same socket. A worker in store mode also answers these calls of Control, from its
+    cache: ListNodes, GetNode, ListKeys and VerifyEncryption.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.GetStoreStatus = channel.unary_unary(
+                '/swarmnet.api.v1.ClusterStore/GetStoreStatus',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.GetStoreStatusRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_local__pb2.StoreStatus.FromString,
+                _registered_method=True)
+
+
+class ClusterStoreServicer:
+    """Served by a worker on the same socket. A worker in store mode also answers these calls of Control, from its
+    cache: ListNodes, GetNode, ListKeys and VerifyEncryption.
+    """
+
+    def GetStoreStatus(self, request, context):
+        """Returns what this host knows of its cluster, even while the store is unreachable. FAILED_PRECONDITION unless
+        the worker is in store mode. Since 0.8.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_ClusterStoreServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'GetStoreStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetStoreStatus,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_local__pb2.GetStoreStatusRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_local__pb2.StoreStatus.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'swarmnet.api.v1.ClusterStore', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('swarmnet.api.v1.ClusterStore', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class ClusterStore:
+    """Served by a worker on the same socket. A worker in store mode also answers these calls of Control, from its
+    cache: ListNodes, GetNode, ListKeys and VerifyEncryption.
+    """
+
+    @staticmethod
+    def GetStoreStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.ClusterStore/GetStoreStatus',
+            swarmnet_dot_api_dot_v1_dot_local__pb2.GetStoreStatusRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_local__pb2.StoreStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
 class PlacesStub:
     """Served on the same socket by a worker with a Docker engine: network access for containers outside the
     swarm.

@@ -346,6 +346,49 @@ class EndpointsServicer(metaclass=_abc_1.ABCMeta):
 
 def add_EndpointsServicer_to_server(servicer: EndpointsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
+class ClusterStoreStub:
+    """Served by a worker on the same socket. A worker in store mode also answers these calls of Control, from its
+    cache: ListNodes, GetNode, ListKeys and VerifyEncryption.
+    """
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ClusterStoreAsyncStub: ...
+    GetStoreStatus: _grpc.UnaryUnaryMultiCallable[_local_pb2.GetStoreStatusRequest, _local_pb2.StoreStatus]
+    """Returns what this host knows of its cluster, even while the store is unreachable. FAILED_PRECONDITION unless
+    the worker is in store mode. Since 0.8.0.
+    """
+
+@_typing.type_check_only
+class ClusterStoreAsyncStub(ClusterStoreStub):
+    """Served by a worker on the same socket. A worker in store mode also answers these calls of Control, from its
+    cache: ListNodes, GetNode, ListKeys and VerifyEncryption.
+    """
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetStoreStatus: _aio.UnaryUnaryMultiCallable[_local_pb2.GetStoreStatusRequest, _local_pb2.StoreStatus]  # type: ignore[assignment]
+    """Returns what this host knows of its cluster, even while the store is unreachable. FAILED_PRECONDITION unless
+    the worker is in store mode. Since 0.8.0.
+    """
+
+class ClusterStoreServicer(metaclass=_abc_1.ABCMeta):
+    """Served by a worker on the same socket. A worker in store mode also answers these calls of Control, from its
+    cache: ListNodes, GetNode, ListKeys and VerifyEncryption.
+    """
+
+    @_abc_1.abstractmethod
+    def GetStoreStatus(
+        self,
+        request: _local_pb2.GetStoreStatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_local_pb2.StoreStatus, _abc.Awaitable[_local_pb2.StoreStatus]]:
+        """Returns what this host knows of its cluster, even while the store is unreachable. FAILED_PRECONDITION unless
+        the worker is in store mode. Since 0.8.0.
+        """
+
+def add_ClusterStoreServicer_to_server(servicer: ClusterStoreServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
 class PlacesStub:
     """Served on the same socket by a worker with a Docker engine: network access for containers outside the
     swarm.

@@ -112,7 +112,7 @@ async def _dispatch(
         summed = question.encryption.summed
         reply.encryption.CopyFrom(_encryption(networks, counters, kernel.firewall, summed=summed))
     elif question.HasField("probe"):
-        reply.probes.CopyFrom(await _verify(kernel, question.probe.network_id))
+        reply.probes.CopyFrom(await verify(kernel, question.probe.network_id))
     elif question.HasField("flows"):
         reply.flows.CopyFrom(await kernel.flows(question.flows))
     elif question.HasField("exec"):
@@ -127,7 +127,8 @@ async def _dispatch(
         reply.error, reply.cause = wording.UNKNOWN_QUESTION, Cause.UNKNOWN_QUESTION
 
 
-async def _verify(kernel: Kernel, network_id: str) -> encryption.NodeProbes:
+async def verify(kernel: Kernel, network_id: str) -> encryption.NodeProbes:
+    """Probe the network's peers while capturing the underlay, and return this node's counts."""
     await kernel.plaintext_senders()  # so that the next reading covers only the time of the probes
     began = time.monotonic()
     probed = await kernel.probe(network_id)

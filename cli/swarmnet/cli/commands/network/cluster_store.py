@@ -28,13 +28,15 @@ def store_document(session: Session, network: types.Network) -> Mapping[str, Any
     from swarmnet.api.v1 import local_pb2
     from swarmnet.cli.commands.network.document import document
     from swarmnet.core.docker.networks import container_document
+    from swarmnet.core.network.kvstore.records import name_of
 
     request = local_pb2.ListEndpointsRequest(network=network.meta.id)
     answer = find_daemon(session.run_dir, "worker").call_endpoints(lambda stub: stub.List, request)
     containers = {
         entry.endpoint.task.meta.id: container_document(entry.endpoint.task, attachment)
         | {
-            "Name": entry.endpoint.name,
+            "Name": name_of(entry.endpoint),
+            "Aliases": attachment.names[1:],
             "Image": entry.endpoint.task.spec.image,
             "Command": list(entry.endpoint.task.spec.command),
             "Pid": entry.endpoint.pid,

@@ -28,6 +28,7 @@ from swarmnet.core.network.tunnel_totals import sums_in
 _DROPPED_PLAINTEXT: Final = ("XfrmInNoPols", "XfrmInTmplMismatch", "XfrmOutPolBlock")
 """XFRM counters of dropped plaintext packets (Documentation/networking/xfrm_proc.rst)."""
 _NONE: Final = "-"
+_NO_REPLY: Final = "no reply"
 _MAX_TERMINAL_ROWS: Final = 10_000
 """With more tunnels than this, a terminal gets a summary per node."""
 
@@ -162,6 +163,9 @@ def verify(session: Session, network: str, format_: str) -> None:
     The nodes send probes to each other, count them in their SAs, and capture them on the underlay. The exit
     status is 1 unless all pairs pass. Nodes that are down are named, but not verified.
 
+    In store mode, it verifies this host's tunnels only. It pings a container on each other host, and counts
+    the packets here.
+
     \b
     Example:
       swarmnet encryption verify my-multi-host-network
@@ -179,6 +183,8 @@ def verify(session: Session, network: str, format_: str) -> None:
     _report_unresponsive(unresponsive)
     _warn_of_down(session.manager, [network], "Not verified")
     for node in answer.nodes:
+        for reason in sorted(node.untested.values()):
+            echo(f"Not verified: {reason}", err=True)
         if any(map(_decrypted_before_capture, node.peers)):
             echo(
                 f"{node.hostname} decrypts before the capture (ESP offload); using its SA counters instead.",
@@ -187,6 +193,9 @@ def verify(session: Session, network: str, format_: str) -> None:
     if any(row["Verdict"] == "not received" for row in rows):
         hint = f"Allow IP protocol 50 or UDP port {ESP_IN_UDP_PORT} between the hosts; see `swarmnet status`."
         echo(f"Some probes did not arrive. {hint}", err=True)
+    if any(row["Verdict"] == _NO_REPLY for row in rows):
+        hint = "Run `swarmnet status` on both hosts, and check that the containers answer pings."
+        echo(f"Some pings got no reply. {hint}", err=True)
     if senders := sorted({address for node in answer.nodes for address in node.plaintext_senders}):
         echo(f"Plaintext arrives from {', '.join(senders)}, probably a removed node. {STOP_TASKS}", err=True)
     if unresponsive or not rows or any(row["Verdict"] != "encrypted" for row in rows):
@@ -277,12 +286,37 @@ def _pair_rows(answer: control_pb2.VerifyEncryptionResponse) -> Iterator[Row]:
     ends = {(node.node_id, peer.peer_node_id): peer for node in answer.nodes for peer in node.peers}
     names = {node.node_id: node.hostname for node in answer.nodes}
     for (source, destination), sent in ends.items():
-        received = ends.get((destination, source))
-        yield _pair_row(names[source], sent.peer_hostname, sent, received)
+        if sent.HasField("answered"):
+            yield from _one_sided_rows(names[source], sent)
+        else:
+            yield _pair_row(names[source], sent.peer_hostname, sent, ends.get((destination, source)))
     for node in answer.nodes:
         for address, packets in node.plaintext_senders.items():
             arrived = encryption_pb2.PeerProbes(plaintext_in=packets)
             yield _pair_row(address, node.hostname, encryption_pb2.PeerProbes(), arrived)
+
+
+def _one_sided_rows(host: str, counts: encryption_pb2.PeerProbes) -> Iterator[Row]:
+    """Yield both directions from one host's counts. A reply to its pings stands in for the peer's counts."""
+    nothing, peer = encryption_pb2.PeerProbes(), counts.peer_hostname
+    unknown_arrival = dict.fromkeys(("SeenIn", "Decrypted"), _NONE)
+    yield {**_pair_row(host, peer, counts, None), **unknown_arrival, "Verdict": _outbound_verdict(counts)}
+    unknown_departure = dict.fromkeys(("Probes", "Encrypted", "SeenOut"), _NONE)
+    yield {**_pair_row(peer, host, nothing, counts), **unknown_departure, "Verdict": _inbound_verdict(counts)}
+
+
+def _outbound_verdict(counts: encryption_pb2.PeerProbes) -> str:
+    if (failure := verdict(counts, None)) != "unknown":
+        return failure
+    if not counts.answered:
+        return _NO_REPLY
+    return "encrypted" if counts.seen_out >= counts.sent else "not seen"
+
+
+def _inbound_verdict(counts: encryption_pb2.PeerProbes) -> str:
+    one_reply = encryption_pb2.PeerProbes(sent=1, encrypted=1, seen_out=1)
+    result = verdict(one_reply, counts)
+    return result if counts.answered or result == "IN CLEAR" else _NO_REPLY
 
 
 def _pair_row(
