@@ -93,6 +93,10 @@ async def assert_consul_lost_an_agent(url: str) -> None:
     assert await _ask("GET", url, "v1/health/state/critical", {})
 
 
+async def deregister_from_consul(url: str, node: str) -> None:
+    await _ask("PUT", url, "v1/catalog/deregister", {}, {"Node": node})
+
+
 class Guard:
     """The operator of a store that denies everything that was not allowed."""
 

@@ -139,10 +139,10 @@ class Agent:
             self.changed.notify_all()
 
     def _arm(self, id_: str, ttl_s: float) -> None:
-        self.sessions[id_] = ttl_s, asyncio.get_running_loop().call_later(ttl_s, self._expire, id_)
+        self.sessions[id_] = ttl_s, asyncio.get_running_loop().call_later(ttl_s, self.expire, id_)
 
-    def _expire(self, id_: str) -> None:
-        del self.sessions[id_]
+    def expire(self, id_: str) -> None:
+        self.sessions.pop(id_)[1].cancel()
         self._commit({key: row for key, row in self.rows.items() if row.get("Session") != id_})
         job = asyncio.create_task(self._notify())
         self.jobs.add(job)
@@ -150,7 +150,11 @@ class Agent:
 
 
 def application(tokens: Mapping[str, Container[str]] | None = None) -> web.Application:
-    agent, app = Agent(tokens), web.Application(client_max_size=1 << 19)
+    return routes_of(Agent(tokens))
+
+
+def routes_of(agent: Agent) -> web.Application:
+    app = web.Application(client_max_size=1 << 19)
     app.add_routes(
         [
             web.get("/v1/kv/{key:.*}", agent.read),

@@ -106,6 +106,7 @@ def _member(kind: str, folder: Path, number: int, ports: list[tuple[int, int, in
         *(f"-server-port={peer}", f"-serf-lan-port={gossip}", "-hcl=performance { raft_multiplier = 2 }"),
         *(f"-retry-join={HOST}:{each[2]}" for each in ports),
         "-retry-interval=1s",
+        "-hcl=autopilot { cleanup_dead_servers = false }",  # so that a paused server returns as a voter
     ]
 
 

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 
 import pytest
-from tests.kv.administration import assert_consul_lost_an_agent, is_leader
+from tests.kv.administration import assert_consul_lost_an_agent, deregister_from_consul, is_leader
 from tests.kv.servers import HAS_REAL_CONSUL, KINDS, Server, pause, started, three
 from tests.timeouts import TIMEOUT_S
 from tests.waiting import retry
@@ -90,8 +90,10 @@ async def test_watch_and_lease_outlast_a_silent_server(
     await asyncio.wait_for(following, TIMEOUT_S)
 
     print(f"{order[0].url}: the loss of a {lost} delayed a change by {time.monotonic() - began:.1f} s")
-    if order[0].url.startswith("consul"):  # which ends an agent's sessions only once it has declared it dead
+    if order[0].url.startswith("consul"):  # removing a dead agent ends its sessions
         await retry(lambda: assert_consul_lost_an_agent(order[1].url), AssertionError)
+        assert await retry(lambda: watcher.keep(lease), Unavailable)
+        await deregister_from_consul(order[1].url, f"s{servers.index(order[0])}")
     assert await retry(lambda: watcher.keep(lease), Unavailable)
     assert await retry(lambda: writer.get(f"alive/{lost}"), Unavailable) is not None
     gc.collect()

@@ -12,7 +12,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from tests.kv.certificates import write_certificates
-from tests.kv.consul_stand_in import application
+from tests.kv.consul_stand_in import Agent, application, routes_of
+from tests.timeouts import NEVER_S
+from tests.waiting import retry
 
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 from swarmnet.worker.network.kvstore.stores.address import Tls, parse
@@ -65,6 +67,30 @@ async def test_write_to_a_failing_server_has_an_unknown_outcome() -> None:
 
         assert asked == ["/v1/txn"]
         assert await store.put("a", b"1", expect=ABSENT) is not None
+
+
+async def test_lease_moves_to_a_session_on_the_next_agent() -> None:
+    """Consul ends the sessions of an agent that it removes as dead."""
+    cluster = Agent()
+    async with TestServer(routes_of(cluster)) as first, TestServer(routes_of(cluster)) as second:
+        store = Consul(parse(f"consul://{first.host}:{first.port},{second.host}:{second.port}", ()))
+        lease = await store.grant(NEVER_S)
+        assert await store.put("present", b"1", expect=ABSENT, lease=lease)
+        (session,) = cluster.sessions
+        await first.close()
+
+        assert await retry(lambda: store.keep(lease), Unavailable)
+        cluster.expire(session)
+
+        assert await store.keep(lease)
+        entry = await store.get("present")
+        assert entry is not None
+        assert entry.value == b"1"
+        (session,) = cluster.sessions
+        cluster.expire(session)
+        assert not await store.keep(lease)
+        assert await store.get("present") is None
+        await store.close()
 
 
 async def test_root_without_key_usage_is_accepted_on_every_python(
