@@ -25,7 +25,7 @@ class MemoryStore:
     def __init__(self) -> None:
         self.rows: dict[str, Entry] = {}
         self.leases: dict[str, set[str]] = {}
-        self.writes = 0
+        self.writes = self.refused_renewals = 0
         self.slow = "nothing"
         self._away = False
         self._version = count(1)
@@ -53,6 +53,14 @@ class MemoryStore:
         self._version = count(1)
         self.compact()
 
+    def delete_all(self) -> None:
+        """Simulate a recursive delete in a running server, whose leases and watches go on."""
+        gone = dict.fromkeys(self.rows)
+        self.rows.clear()
+        for keys in self.leases.values():
+            keys.clear()
+        self._notify_watches(gone)
+
     def restore(self, backup: Mapping[str, Entry]) -> None:
         """Simulate a server that restarts from a backup."""
         self.forget()
@@ -61,7 +69,7 @@ class MemoryStore:
 
     def expire(self) -> None:
         for lease in list(self.leases):
-            self._end(lease)
+            self.end(lease)
 
     async def get(self, key: str) -> Entry | None:
         self._check()
@@ -94,6 +102,8 @@ class MemoryStore:
         if known is None or known.version != expect:
             return False
         del self.rows[key]
+        for keys in self.leases.values():
+            keys.discard(key)
         self._notify_watches({key: None})
         return True
 
@@ -116,12 +126,13 @@ class MemoryStore:
         return lease
 
     async def keep(self, lease: str) -> bool:
+        self.refused_renewals += self.away
         self._check()
         return lease in self.leases
 
     async def close(self) -> None: ...
 
-    def _end(self, lease: str) -> None:
+    def end(self, lease: str) -> None:
         gone = self.leases.pop(lease, set())
         for key in gone:
             del self.rows[key]

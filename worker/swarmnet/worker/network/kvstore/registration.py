@@ -75,9 +75,8 @@ class Registration:
             while always or not self._is_stored():
                 changed = self._registry.changed
                 if await self._try_write():
-                    always = False
-                else:
-                    await _wait(changed, self._ttl_s)  # the watch is about to show the other write
+                    return
+                await _wait(changed, self._ttl_s)  # the watch is about to show the other write
 
     def _is_stored(self) -> bool:
         cache, key = self._registry.cache, f"{HOSTS}{self.host.index}"
