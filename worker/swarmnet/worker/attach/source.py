@@ -34,6 +34,7 @@ class LeaseSource(Protocol):
     async def acquire(self, key: Key, network: str, names: Sequence[str], address: str) -> str:
         """Return the id of a new lease. The caller limits the time."""
 
+    def can_rename(self) -> bool: ...
     async def rename(self, lease_id: str, names: Sequence[str]) -> None: ...
 
 
@@ -67,6 +68,9 @@ class Managers:
                     return str((await self._ask(lambda stub: stub.Attach(request, timeout=_CALL_S))).task_id)
                 except (Unavailable, OutcomeUnknown):  # the request id makes a retry safe
                     await asyncio.sleep(_RETRY_S)
+
+    def can_rename(self) -> bool:
+        return self.is_connected()
 
     async def rename(self, lease_id: str, names: Sequence[str]) -> None:
         request = dispatcher.RenameLeaseRequest(task_id=lease_id, names=names)
