@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH):/usr/sbin:/sbin
 
-.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-package test-host test-kernel test-vm test-applications test-engine explore-docker test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz mutate fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-package test-host test-kernel test-vm test-applications test-engine explore-docker explore-store test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz mutate fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use (KERNEL=host|uml|qemu selects the kernel for encrypted labs, in any target):
@@ -100,6 +100,7 @@ Inject faults:
   drills                  Run the recovery procedures [ARGS="--only lost-majority"]
   explore                 Check random operations and faults against a model [MINUTES=10 SEED=7 REPLAY=FILE]
   explore-docker          The same with a current Docker engine, its crashes and its restarts
+  explore-store           Run Compose on an encrypted store network under faults [STORE=etcd|consul|zk MINUTES=5 SEED=7 REPLAY=FILE]
   hitless                 Rotate keys under traffic and faults, without loss [ROTATIONS=1000 SEED=1]
   kills                   Kill the data path during changes [KILLS=200 SEED=1]
   soak                    Run a swarm under churn [MINUTES=10 SEED="1 2 3"]
@@ -322,7 +323,7 @@ test-extended: setup
 	@$(MAKE) --no-print-directory check-extended
 	$(SUITE)
 
-test-nightly: setup .venv/bin/consul .venv/host-programs out/applications/built
+test-nightly: setup .venv/bin/consul .venv/bin/docker-compose-v2 .venv/host-programs out/applications/built
 	@$(MAKE) --no-print-directory test-wheel ARGS=
 	CONSUL=$(CURDIR)/$(BIN)/consul $(SUITE)
 
@@ -449,6 +450,11 @@ explore: setup
 
 explore-docker: setup $(ENGINE)
 	@$(WITH_ENGINE) $(MAKE) --no-print-directory -o setup explore ARGS="--engine $(ARGS)"
+
+explore-store: setup .venv/bin/docker-compose-v2 $(if $(filter consul,$(STORE)),.venv/bin/consul)
+	@export CONSUL=$(CURDIR)/$(BIN)/consul
+	$(BIN)/python -m tests.store_faults.run --store $(or $(STORE),etcd) --minutes $(or $(MINUTES),5) \
+	  $(if $(SEED),--seed $(SEED)) $(if $(REPLAY),--replay $(REPLAY)) $(ARGS)
 
 hitless: setup
 	@$(BIN)/python -m tests.hitless.run --rotations $(or $(ROTATIONS),1000) --seed $(or $(SEED),1) $(ARGS)

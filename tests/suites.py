@@ -21,7 +21,7 @@ _UNITS: Final = (
     Part("manager", "unit/manager -unit/manager/raft", labs=0),
     Part("raft", "unit/manager/raft", labs=0),
     Part("cli", "unit/cli", labs=0),
-    Part("units", "explore timing unit -unit/cli -unit/core -unit/manager", labs=0),
+    Part("units", "explore store_faults timing unit -unit/cli -unit/core -unit/manager", labs=0),
     Part("core", "unit/core scenarios sim", labs=0, niceness=5),  # it never waits, so it fills the gaps
 )
 _COSTLY_UNITS: Final = """
@@ -204,6 +204,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("nightly-sim", _NIGHTLY_SIM, labs=0, niceness=4),
         ],
         [Part("nightly-explore", _NIGHTLY_PLANS, "explore", labs=2)],
+        [Part("nightly-store", "store_faults", "explore")],
     ],
     "test-bench": [[*_BENCH]],
     "test-wheel": [

@@ -12,13 +12,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 
-def write_certificates(folder: Path, host: str) -> None:
-    """Write root.pem, and a certificate.pem and key.pem that both the server at `host` and clients use."""
+def write_certificates(folder: Path, *hosts: str) -> None:
+    """Write root.pem, and a certificate.pem and key.pem that both the servers at `hosts` and clients use."""
     root_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     root_name = _common_name("root")
     root = _builder(root_name, root_name, root_key.public_key())
     root = root.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-    address = x509.SubjectAlternativeName([x509.IPAddress(ip_address(host))])
+    address = x509.SubjectAlternativeName([x509.IPAddress(ip_address(each)) for each in hosts])
     leaf = _builder(_common_name("member"), root_name, key.public_key()).add_extension(
         address, critical=False
     )

@@ -14,7 +14,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -33,6 +33,15 @@ HAS_REAL_CONSUL: Final = bool(_CONSUL)
 _STAND_IN: Final = Path(__file__).with_name("consul_stand_in.py")
 _READY: Final = {"etcd": "serving client traffic", "consul": "Synced node info" if _CONSUL else ""}
 """The log line that shows readiness. Servers accept connections long before it."""
+
+
+class Place(NamedTuple):
+    """Where one of several servers listens: for clients, and on two ports for the other servers."""
+
+    host: str
+    port: int
+    peer: int
+    gossip: int
 
 
 class Server(NamedTuple):
@@ -71,40 +80,44 @@ def configured(kind: str, folder: Path, *options: str) -> Iterator[str]:
 @contextmanager
 def three(kind: str, folder: Path) -> Iterator[list[Server]]:
     """Run a cluster of three real servers, which may not have a leader yet."""
-    ports = [(free_port(), free_port(), free_port()) for _ in range(3)]
+    places = [Place(HOST, free_port(), free_port(), free_port()) for _ in range(3)]
     with ExitStack() as stack:
         servers = []
-        for number, (port, *_) in enumerate(ports):
+        for number, place in enumerate(places):
             (own := folder / str(number)).mkdir(parents=True)
-            process = stack.enter_context(_process(_member(kind, own, number, ports), own))
-            servers.append(Server(f"{kind}://{HOST}:{port}", process))
+            process = stack.enter_context(_process(member(kind, own, number, places), own))
+            servers.append(Server(f"{kind}://{HOST}:{place.port}", process))
         for number, server in enumerate(servers):
-            is_up = partial(_serves if kind == "zk" else _accepts, ports[number][0])
+            is_up = partial(_serves if kind == "zk" else _accepts, places[number].port)
             _wait(server.process, is_up, folder / str(number) / "log", _READY.get(kind, ""))
         yield servers
 
 
-def _member(kind: str, folder: Path, number: int, ports: list[tuple[int, int, int]]) -> list[str]:
-    """Return the command line of one of several servers, given each one's client port and two peer ports."""
-    port, peer, gossip = ports[number]
-    alone = command(kind, folder, HOST, port)
+def member(
+    kind: str, folder: Path, number: int, places: Sequence[Place], *, tls: Path | None = None
+) -> list[str]:
+    """Return the command line of one of three servers. `tls` applies only to its clients."""
+    own = places[number]
+    alone = command(kind, folder, own.host, own.port, tls=tls)
     if kind == "etcd":  # the last of two equal options counts
-        url = f"http://{HOST}:{peer}"
-        members = ",".join(f"s{n}=http://{HOST}:{each[1]}" for n, each in enumerate(ports))
+        url = f"http://{own.host}:{own.peer}"
+        members = ",".join(f"s{n}=http://{each.host}:{each.peer}" for n, each in enumerate(places))
         peers = (f"--listen-peer-urls={url}", f"--initial-advertise-peer-urls={url}")
         return [*alone, f"--name=s{number}", *peers, f"--initial-cluster={members}"]
     if kind == "zk":
-        (folder / "data").mkdir()
+        (folder / "data").mkdir(exist_ok=True)
         (folder / "data/myid").write_text(str(number))
         with (folder / "zoo.cfg").open("a") as config:
             config.write("initLimit=60\nsyncLimit=10\n")
-            config.writelines(f"server.{n}={HOST}:{each[1]}:{each[2]}\n" for n, each in enumerate(ports))
+            config.writelines(f"server.{n}={e.host}:{e.peer}:{e.gossip}\n" for n, e in enumerate(places))
         return alone
+    assert _CONSUL, "three servers need a real Consul: set CONSUL to its path"
     return [
         *(each for each in alone if each != "-dev"),
         *("-server", "-bootstrap-expect=3", f"-node=s{number}", f"-data-dir={folder}/data"),
-        *(f"-server-port={peer}", f"-serf-lan-port={gossip}", "-hcl=performance { raft_multiplier = 2 }"),
-        *(f"-retry-join={HOST}:{each[2]}" for each in ports),
+        *(f"-server-port={own.peer}", f"-serf-lan-port={own.gossip}"),
+        "-hcl=performance { raft_multiplier = 2 }",
+        *(f"-retry-join={each.host}:{each.gossip}" for each in places),
         "-retry-interval=1s",
         "-hcl=autopilot { cleanup_dead_servers = false }",  # so that a paused server returns as a voter
     ]
