@@ -76,6 +76,8 @@ _NIGHTLY_ESP: Final = " ".join(
         "e2e/test_home_router.py::test_first_packet_through_a_new_tunnel_arrives_in_both_directions",
         "e2e/test_local_faults.py",  # kernel/test_repair.py, and the full disks of unit/worker
         "e2e/test_cluster_store_keys.py",  # test_cluster_store.py and test_encrypted_swarm.py
+        # Its other test, and unit/worker/test_store_pair_keys.py
+        "e2e/test_store_status.py::test_encryption_is_verified_with_and_without_the_store",
         # The plain variant of the first, and tests/kernel
         "e2e/test_entitlement.py::test_a_worker_holds_the_keys_of_its_tasks_and_no_others[encrypted]",
         "e2e/test_other_programs.py::test_encrypted_networks_coexist_with_other_programs",
@@ -111,6 +113,7 @@ _NIGHTLY_E2E: Final = " ".join(
         "e2e/test_short_lived_certificates.py",  # test_expired_certificates.py
         "tools/test_stack_differential.py",  # test_stacks.py
         "engine/test_cluster_store.py",  # e2e/test_cluster_store.py and engine/test_networks.py
+        "engine/test_store_migration.py",  # unit/cli/commands/test_migrate.py
         "engine/test_storage_upgrades.py",  # unit/cli/commands/test_storage_kinds.py, and explore
         "engine/test_host_restarts.py",  # test_engine_boots.py and test_shutdown.py in unit/worker
         # The demo in a fresh root

@@ -19,7 +19,6 @@ from swarmnet.worker.network.kvstore import keyring, registry
 from swarmnet.worker.network.kvstore.stores.address import parse
 from swarmnet.worker.orchestrator.process.shims import ShimStarter
 
-
 pytestmark = pytest.mark.slow
 
 

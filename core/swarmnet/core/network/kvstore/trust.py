@@ -13,11 +13,15 @@ their deletions are believed unless the table is lost too.
 
 from __future__ import annotations
 
+from typing import TypeAlias
+
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.network.kvstore.claims import Claim, claimant
 from swarmnet.core.network.kvstore.contents import Contents
 from swarmnet.core.network.kvstore.records import Record, network_in
 from swarmnet.core.network.kvstore.sealing import is_earlier
+
+_Stamped: TypeAlias = shared.SharedHost | Claim
 
 
 def is_other_cluster(known: shared.SharedNetworks, stored: shared.SharedNetworks) -> bool:
@@ -32,18 +36,20 @@ def is_other_cluster(known: shared.SharedNetworks, stored: shared.SharedNetworks
 
 def is_outdated(contents: Contents, key: str, record: Record) -> bool:
     """Report whether a record is an earlier version of a known one, as after a restore or a replay."""
-    match record, contents.records.get(key):
-        case shared.SharedNetworks() as table, shared.SharedNetworks() as known_table:
-            is_older = _age_order(table) < _age_order(known_table)
-            return is_older or is_other_cluster(known_table, table)
-        case shared.SharedKeys() as keys, shared.SharedKeys() as known_keys:
-            return is_earlier(keys, known_keys)  # an old key would repeat its ESP sequence numbers
-        case shared.SharedEndpoint() as endpoint, shared.SharedEndpoint() as known:
-            return claimant(endpoint) == claimant(known) and 0 < endpoint.stamp < known.stamp
-        case shared.SharedHost() as host, _:
-            known_host = contents.host_of(host.id)
-            return known_host is not None and 0 < host.stamp < known_host.stamp
-    return False
+    known = contents.records.get(key)
+    if isinstance(record, shared.SharedNetworks) and isinstance(known, shared.SharedNetworks):
+        return _age_order(record) < _age_order(known) or is_other_cluster(known, record)
+    if isinstance(record, shared.SharedKeys) and isinstance(known, shared.SharedKeys):
+        return is_earlier(record, known)  # an old key would repeat its ESP sequence numbers
+    if isinstance(record, shared.SharedHost) and _is_older(record, contents.host_of(record.id)):
+        return True
+    # Also of another owner: the evidence that its record has ended may have expired. If the owners' clocks
+    # differ instead, the known one writes its record again, and the other yields.
+    return known is not None and _is_older(record, known) and not has_ended(contents, known)
+
+
+def _is_older(record: Record, known: Record | None) -> bool:
+    return isinstance(record, _Stamped) and isinstance(known, _Stamped) and 0 < record.stamp < known.stamp
 
 
 def _age_order(table: shared.SharedNetworks) -> tuple[bool, int]:

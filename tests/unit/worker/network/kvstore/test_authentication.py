@@ -22,6 +22,7 @@ from swarmnet.api.v1.types_pb2 import KEY_DERIVATION_EPOCH, KEY_DERIVATION_PAIRS
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.keys.epoch_pair_keys import decode
 from swarmnet.core.network.keys.rotation import Terms
+from swarmnet.core.network.kvstore import changes
 from swarmnet.core.network.kvstore.cache import StoreCache
 from swarmnet.core.network.kvstore.records import ENDPOINTS, HOSTS, KEYS, NETWORKS, PRESENT, parse
 from swarmnet.core.network.kvstore.sealing import read_scope, seal
@@ -177,6 +178,26 @@ async def test_replayed_records_change_nothing(store, hosts):
     observer.apply({key: (value, 2) for key, value in recorded.items()}, 0)
     assert observer.values == believed
     assert observer.damaged == recorded.keys() - {"keeper"}
+
+
+async def test_records_of_a_long_removed_host_displace_no_live_ones(store, hosts, monkeypatch):
+    monkeypatch.setattr(changes, "_MAX_FREED", 1)
+    a, removed = await hosts(1, KEY), await hosts(2, KEY)
+    blue = await create(a, "blue")
+    await start(removed, "blue", "old", address="10.0.0.9")
+    await a.until(lambda: view(a, blue) == {"10.0.0.9": ("old",)})
+    recorded = {key: acts.contents(store)[key] for key in (f"{HOSTS}2", f"{ENDPOINTS}{blue}/10.0.0.9")}
+    for each in (removed, await hosts(3, KEY)):  # the second removal displaces the evidence of the first
+        await silence(store, each, a)
+        await a.service.remove_host(id_of(each))
+    new = await hosts(4, KEY)
+    await start(new, "blue", "new", address="10.0.0.9")
+    await a.until(lambda: view(a, blue) == {"10.0.0.9": ("new",)})
+    await new.close()
+    for key, value in recorded.items():
+        await overwrite(store, key, value)
+    await a.until(lambda: all(a.registry.cache.stored[key][0] == value for key, value in recorded.items()))
+    assert (view(a, blue), a.registry.cache.hosts[2].hostname) == ({"10.0.0.9": ("new",)}, "h4")
 
 
 async def test_epoch_from_an_older_release_still_uses_pair_keys(store, hosts):

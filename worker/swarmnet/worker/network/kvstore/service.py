@@ -262,14 +262,14 @@ def network_rpcs(service: Callable[[], StoreModeService]) -> grpc.GenericRpcHand
     return grpc.method_handlers_generic_handler(
         _SERVICE,
         {
-            "CreateNetwork": _rpc(control.CreateNetworkRequest, lambda r: service().create_network(r)),
-            "ListNetworks": _rpc(control.ListRequest, lambda r: service().list_networks(r)),
-            "GetNetwork": _rpc(control.GetRequest, lambda r: service().get_network(r)),
-            "ListKeys": _rpc(control.ListKeysRequest, lambda r: service().list_keys(r)),
-            "RotateKeys": _rpc(control.RotateKeysRequest, lambda r: service().rotate_keys(r)),
+            "CreateNetwork": unary_rpc(control.CreateNetworkRequest, lambda r: service().create_network(r)),
+            "ListNetworks": unary_rpc(control.ListRequest, lambda r: service().list_networks(r)),
+            "GetNetwork": unary_rpc(control.GetRequest, lambda r: service().get_network(r)),
+            "ListKeys": unary_rpc(control.ListKeysRequest, lambda r: service().list_keys(r)),
+            "RotateKeys": unary_rpc(control.RotateKeysRequest, lambda r: service().rotate_keys(r)),
             "Watch": _stream(control.WatchRequest, lambda r: service().watch(r)),
-            "RemoveNetwork": _rpc(control.GetRequest, lambda r: service().remove_network(r)),
-            "UpdateNetwork": _rpc(control.UpdateNetworkRequest, lambda r: service().update_network(r)),
+            "RemoveNetwork": unary_rpc(control.GetRequest, lambda r: service().remove_network(r)),
+            "UpdateNetwork": unary_rpc(control.UpdateNetworkRequest, lambda r: service().update_network(r)),
         },
     )
 
@@ -287,7 +287,7 @@ def _stream(kind: type[Request], answers: Callable[[Request], AsyncGenerator[Mes
     )
 
 
-def _rpc(kind: type[Request], answer: Callable[[Request], Awaitable[Message]]) -> Any:
+def unary_rpc(kind: type[Request], answer: Callable[[Request], Awaitable[Message]]) -> Any:
     async def handle(request: Request, context: object) -> Message:
         return await answer(request)
 
