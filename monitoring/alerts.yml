@@ -99,7 +99,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} dropped plaintext packets ({{ $labels.direction }}): an attack, or a peer without keys"
-          fix: "Run `swarmnet encryption status --per-node` to find the nodes, and `swarmnet encryption verify NETWORK` to test."
+          fix: "Run `swarmnet encryption status --per-node` to find a swarm's nodes, and `swarmnet encryption verify NETWORK` to test."
       - alert: SwarmnetNodeCannotRunTasks
         expr: max by (node, subject) (swarmnet_node_condition{kind="cannot_run_tasks"})
         labels: {severity: critical}
@@ -124,7 +124,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} received forged, damaged or very late packets on network {{ $labels.network }}"
           fix: >-
-            Run `swarmnet encryption status` to find the peer. A few such packets are normal just after either host
+            In a swarm, run `swarmnet encryption status` to find the peer. A few are normal just after either host
             boots, because its keys change. Reordering is another cause: a packet that over 4,096 others have overtaken,
             as in a congested queue, fails authentication too.
       - alert: SwarmnetKeyRotationOverdue

@@ -20,6 +20,10 @@ DESTRUCTIVE: Final = re.compile(
 REVIEWED: Final = {
     # Store mode
     (
+        "cli/doctor/store_health.py",
+        "Start its swarmnet-worker",
+    ): "It frees only a silent host's addresses, which that host claims again if they are still free.",
+    (
         "worker/network/kvstore/registration.py",
         "If this host's disk is a copy",
     ): "The folder is only a cache. `node rm` refuses the other machine while it holds its lease.",

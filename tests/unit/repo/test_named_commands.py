@@ -59,6 +59,7 @@ NEEDS_NO_QUOTES: Final = {
     "manager/orchestrator/rollbacks.py": {"name"},
     # Text that is already shell syntax
     "cli/commands/network/cluster_store.py": {"what"},
+    "cli/doctor/store_health.py": {"ref"},
     "cli/commands/swarm/backup.py": {"host"},
     "cli/doctor/other_firewalls.py": {"place", "rule"},
     "cli/doctor/receive_hash.py": {"name", "version"},

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -22,6 +23,8 @@ from swarmnet.core.text.timestamps import seconds
 
 _OVERDUE_S: Final = 900.0
 """The delay of a rotation's step that means that no host takes it, as in the alert for that."""
+_FIX_MTU: Final = "Raise the underlay's MTU, or create the network again with a lower `--opt mtu`."
+"""Store mode has no `network update`."""
 _SEE_LOG: Final = "Run `swarmnet monitor --worker` on this host for details."
 
 
@@ -31,7 +34,8 @@ def findings(status: StoreStatus, now_s: float) -> Iterator[Finding]:
     yield from (Finding("worker", one_line(each), "problem", _SEE_LOG) for each in status.errors)
     yield from cluster_findings(status, now_s)
     yield from swarm_health.full_disks(_as_swarm(status))
-    yield from condition_findings(own_conditions(status.nodes))
+    for each in condition_findings(own_conditions(status.nodes)):
+        yield replace(each, fix=_FIX_MTU) if each.subject == "MTU" else each
 
 
 def cluster_findings(status: StoreStatus, now_s: float) -> Iterator[Finding]:

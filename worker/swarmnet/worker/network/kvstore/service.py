@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import shlex
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
@@ -242,7 +243,8 @@ class StoreModeService:
             name = name_of(endpoint)
             raise FailedPrecondition(
                 f"{name} was connected to network {network.name} by its container runtime",
-                hint=f"Stop it, or let the runtime do it: `docker network disconnect {network.name} {name}`.",
+                hint="Stop it, or disconnect it there: "
+                f"`docker network disconnect {network.name} {shlex.quote(name)}`.",
             )
         self._local.end(endpoint.task.meta.id)
 
