@@ -139,6 +139,8 @@ async def test_key_file_and_store_reveal_no_esp_key_and_each_epoch_has_its_own_p
 
     first = network.epochs.current.own_pair_key._private.private_bytes_raw()
     assert first in private_files(cluster, 1)
+    # Otherwise a host could acknowledge the next epoch before it has all keys for it.
+    await until(lambda: len(cluster.workers[1].member.registry.cache.pair_keys.get((network.id, 2), ())) == 3)
     losses = cluster.record_losses()
     for epoch in (2, 3):
         await cluster.workers[2].member.service.rotate_keys(control.RotateKeysRequest())

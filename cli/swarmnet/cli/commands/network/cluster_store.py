@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from typing import Any, Final, TextIO
 
@@ -100,7 +101,8 @@ def migrate(session: Session, *, network: str, file: TextIO | None) -> None:
     if overrides_default:
         echo(
             "Warning: like the original, it is not encrypted, although this swarm encrypts by default. To "
-            f"encrypt it, run `swarmnet network update --opt encrypted {shlex.quote(request.name)}` on a manager.",
+            f"encrypt it, run `swarmnet network update --opt encrypted {shlex.quote(request.name)}` on a "
+            "manager.",
             err=True,
         )
 
