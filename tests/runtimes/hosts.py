@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -80,11 +80,11 @@ plugin "{driver}" {{
 
 
 class Podman:
-    """Podman on both hosts, each with its own storage and with `networks` configured."""
+    """Podman on `hosts`, each with its own storage and with `networks` configured."""
 
-    def __init__(self, lab: Lab, *networks: str) -> None:
+    def __init__(self, lab: Lab, *networks: str, hosts: Sequence[str] = HOSTS) -> None:
         self._lab = lab
-        for host in HOSTS:
+        for host in hosts:
             own = f"/run/podman-{host}"
             sh(lab, host, DROP_COVERED_MOUNTS)
             folders = f"--config-dir {own}/networks --plugin-dir {own}/plugins"
