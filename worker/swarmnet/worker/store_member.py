@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from importlib.metadata import version
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -22,6 +22,7 @@ from swarmnet.core import abilities
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.kvstore.records import is_command, is_container
+from swarmnet.core.network.leases import Grants
 from swarmnet.host.system import own_address
 from swarmnet.worker import saved_state
 from swarmnet.worker.attach.attacher import Attacher
@@ -29,6 +30,7 @@ from swarmnet.worker.attach.mounts import Mounts
 from swarmnet.worker.attach.records import Records
 from swarmnet.worker.attach.store import StoreLeases, resume_process
 from swarmnet.worker.config import Config
+from swarmnet.worker.network.interface import NetworkAssignment
 from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
 from swarmnet.worker.network.kvstore.assignment import network_assignment, sandbox_of
 from swarmnet.worker.network.kvstore.discovery import StoreDiscovery
@@ -51,6 +53,14 @@ log = structlog.get_logger()
 
 _BATCH_S: Final = 0.01
 """The delay for batching store changes: a new endpoint's name and address arrive one round trip apart."""
+
+
+class _Assignment(NamedTuple):
+    network: NetworkAssignment
+    commands: dict[str, AssignedTask]
+    grants: Grants
+    pids: dict[str, int]
+    """The attached processes, by endpoint id."""
 
 
 class StoreModeMember:
@@ -83,7 +93,7 @@ class StoreModeMember:
         registration = Registration(self.registry, host, address.ttl_s, has_address=has_address)
         self.presence = Presence(self.registry, registration, store, address.ttl_s, self._store_changed)
         self.endpoints = LocalEndpoints(
-            self.registry, registration, self._assign, self._is_in_kernel, self.check
+            self.registry, registration, self._endpoints_changed, self._is_in_kernel, self.check
         )
         self._exits = ExitWatch(self.endpoints.end)
         self.leases = StoreLeases(self.registry, self.presence, self.endpoints)
@@ -119,7 +129,7 @@ class StoreModeMember:
             host_routes=lambda: runtime.underlay.routes,
         )
         self._parts = (self.registry, self.presence, self.keyring, self._agent)
-        self._changed_event = asyncio.Event()
+        self._changed_event, self._urgent = asyncio.Event(), asyncio.Event()
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
@@ -127,7 +137,7 @@ class StoreModeMember:
         await self.runtime.adopt()
         await self.datapath.prepare()
         self.endpoints.resume(partial(self._is_alive, lease_ids=self.attacher.by_id().keys()))
-        self._assign()
+        self._assign(self._assignment())
         self.runtime.run(
             self.failed,
             self.registry.watch(),
@@ -139,7 +149,7 @@ class StoreModeMember:
             self.keyring.run(),
             Repair(self.registry).run(),
             expire_hosts(self.registry),
-            self._follow_store(),
+            self._follow_changes(),
             saved_state.watch(self._agent.replace_keys),
         )
         log.info("worker active", host=self.registry.host_id, cluster_store=str(self._address))
@@ -175,35 +185,53 @@ class StoreModeMember:
         self.endpoints.wake()
         self.keyring.wake()
 
-    async def _follow_store(self) -> None:
-        """Update the assignment after each batch of store changes. Never returns."""
+    def _endpoints_changed(self) -> None:
+        self._changed_event.set()
+        self._urgent.set()
+
+    async def _follow_changes(self) -> None:
+        """Update the assignment after each batch of changes. Never returns."""
         while True:
             await self._changed_event.wait()
-            await asyncio.sleep(_BATCH_S)
+            await self._pause(_BATCH_S)
             self._changed_event.clear()
+            self._urgent.clear()
+            # The kernel must never be ahead of the saved cache, or a restart would undo a change.
+            assignment = self._assignment()
             with suppress(ResourceExhausted):  # the registry retries
-                # first, or a restart while the store is down would undo the change
                 await self.registry.save()
-            self._assign()
-            await asyncio.sleep(PAUSE_S)
+            self._assign(assignment)
+            await self._pause(PAUSE_S)
 
-    def _assign(self) -> None:
-        """Give the reconcilers this host's networks and tasks, once the store has assigned its node index."""
-        endpoints = self.endpoints.by_id
-        grants = self.leases.grants()
-        self._exits.watch({id_: endpoints[id_].pid for id_ in grants.endpoints if endpoints[id_].pid})
+    async def _pause(self, seconds: float) -> None:
+        """Let store changes accumulate, unless one of this host's own endpoints is waiting."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._urgent.wait()
+
+    def _assignment(self) -> _Assignment | None:
+        """Return this host's networks and tasks, or None until the store has assigned its node index."""
         if not (host := self.presence.host).index:
-            return
-        network = network_assignment(self.registry.cache, host, endpoints.values(), self.keyring.of)
+            return None
+        endpoints, cache = self.endpoints.by_id, self.registry.cache
         commands = {
             id_: AssignedTask(each.task, each.name, sandbox_of(each), id_ not in self.endpoints.ending)
             for id_, each in endpoints.items()
             if is_command(each)
         }
+        grants = self.leases.grants()
+        pids = {id_: endpoints[id_].pid for id_ in grants.endpoints if endpoints[id_].pid}
+        network = network_assignment(cache, host, endpoints.values(), self.keyring.of)
+        return _Assignment(network, commands, grants, pids)
+
+    def _assign(self, assignment: _Assignment | None) -> None:
+        if assignment is None:
+            return
+        self._exits.watch(assignment.pids)
         self._show_networks([_attachable(each) for each in self.registry.cache.networks.networks])
-        self.attacher.assign(grants)
-        self._agent.assign((network, TaskAssignment(commands)))
-        self.attachments.assigned(set(commands), set())
+        self.attacher.assign(assignment.grants)
+        self._agent.assign((assignment.network, TaskAssignment(assignment.commands)))
+        self.attachments.assigned(set(assignment.commands), set())
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
         if (pair_keys := self.runtime.network.public_pair_keys()) is not None:
