@@ -85,7 +85,8 @@ class Episode:
         during = replace(self.state, left_behind=self.state.left_behind or new.left_behind)
         touched = model.touched(self.state, step) | (self.state.lingering - new.lingering)
         silent = frozenset(model.may_be_silent(step))
-        self._expect(Situation(during, self._situation.endpoints, frozenset(touched), silent))
+        ends_outage = self.state.has_outage and not new.has_outage
+        self._expect(Situation(during, self._situation.endpoints, frozenset(touched), silent, ends_outage))
         for act in (self._command, self._host_fault, self._store_fault, self._tamper):
             act(step, new)
         self._check(new)

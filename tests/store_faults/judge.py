@@ -47,6 +47,7 @@ class Situation:
     """The containers that the current step may start, end or replace."""
     may_be_silent: frozenset[str] = frozenset()
     """The hosts that may lose their lease in the current step."""
+    ends_outage: bool = False
     without_worker: str = ""
 
     def steady(self) -> list[Endpoint]:
@@ -105,7 +106,9 @@ class Situation:
             possible |= answer - {each.address for each in self.steady()}  # a new or a former address
         if owners & (shuffled := self._shuffled_for(probe.source.host)).keys():
             required, possible = required - {*shuffled.values()}, possible | {*shuffled.values()}
-        if required <= answer <= possible and (answer or not steady):
+        # The two records of an exchange are corrected one after the other, and in between one name has none.
+        must_resolve = any(not (self.ends_outage and each.name in shuffled) for each in steady)
+        if required <= answer <= possible and (answer or not must_resolve):
             return ""
         return f"{probe}: {sorted(answer)} instead of {sorted(each.address for each in steady)}"
 

@@ -113,6 +113,8 @@ def test_only_hosts_without_news_may_confuse_containers_that_restarted_together(
     assert may_answer(shuffled, "agent", "proxy", "h2-web-1")
     assert not may_answer(shuffled, "agent", "proxy", "h1-db-1")
     assert not may_answer(shuffled, "h1-db-1", "proxy", "h2-web-1")
+    assert not may_answer(shuffled, "agent", "proxy")
+    assert may_answer(replace(shuffled, ends_outage=True), "agent", "proxy")
 
 
 @pytest.mark.parametrize(
