@@ -3,7 +3,7 @@
     running, host present    its names resolve
     running, host silent     they resolve unless a container of a present host has them; the host may be dead
     stopped, host present    they do not resolve
-    stopped, host silent     as if it ran: it may have restarted, which its host cannot tell us
+    stopped, host silent     they resolve unless a running container has them: it may have restarted unnoticed
 
 While this host has no store, it cannot tell who is silent, nor who has restarted.
 """
@@ -32,8 +32,9 @@ def remote_endpoints(
         else:
             doubtful.append(each)
     if doubtful:
-        taken = {name.lower() for each in certain for name in each.names}
-        doubtful = [_without_names(each, taken) for each in doubtful]
+        of_present = {name.lower() for each in certain for name in each.names}
+        of_running = of_present | {name.lower() for each in doubtful if each.serving for name in each.names}
+        doubtful = [_without_names(each, of_present if each.serving else of_running) for each in doubtful]
     return tuple(each for each in (*certain, *doubtful, *stopped) if each.node_id != host_id)
 
 

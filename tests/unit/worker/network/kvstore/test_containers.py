@@ -49,6 +49,19 @@ async def test_silent_host_keeps_only_the_names_that_no_present_host_has(store, 
     await a.until(lambda: view(a, blue) == {"10.0.0.2": ("web-1",)})
 
 
+async def test_running_replica_of_a_silent_host_hides_a_stopped_one(store, hosts):
+    a, b = await hosts(1), await hosts(2)
+    blue = await create(a, "blue")
+    await start(b, "blue", "web-1", "web")
+    b.endpoints.set_state(await start(b, "blue", "web-2", "web"), shared.SharedEndpoint.STOPPED)
+    stopped = f"endpoints/{blue}/10.0.0.3"
+    records = a.registry.cache.records
+    await a.until(lambda: stopped in records and records[stopped].state == shared.SharedEndpoint.STOPPED)
+    await a.until(lambda: view(a, blue) == {"10.0.0.2": ("web-1", "web"), "10.0.0.3": ()})
+    await silence(store, b, a)
+    assert view(a, blue) == {"10.0.0.2": ("web-1", "web"), "10.0.0.3": ("web-2",)}
+
+
 async def test_fixed_address_is_granted_once_and_again_after_its_release(hosts):
     a, b = await hosts(1), await hosts(2)
     await create(a, "blue", subnet="10.9.0.0/24")
