@@ -93,8 +93,7 @@ class Episode:
         self._counts.update(steps=1, faults=int(step.verb in FAULTS))
 
     def finish(self) -> None:
-        for host in HOSTS:
-            self._until(f"`swarmnet status` passes on {host}", lambda each=host: self._status(each))
+        self._await_status()
         self._expect(Situation(self.state, {}))
         if self._is_encrypted and not self._wire.encrypted_packets:
             raise Broken("the wire", ["the capture has no ESP"])
@@ -110,6 +109,10 @@ class Episode:
         with suppress(SwarmnetError, StopIteration):
             lines += ["--- store", *(f"{key} {value!r}" for key, value in sorted(self.store.read().items()))]
         return "\n".join(lines)
+
+    def _await_status(self) -> None:
+        for host in HOSTS:
+            self._until(f"`swarmnet status` passes on {host}", lambda each=host: self._status(each))
 
     def _status(self, host: str) -> list[str]:
         done = self._lab.run(host, ["swarmnet", "status"])
@@ -215,11 +218,11 @@ class Episode:
         old, new = self._hosts.key, new_key()
         for keys in ([old, new], [new, old], [new]):
             if old not in keys:
-                self._hosts.await_store(HOSTS)
                 self._rotate(HOSTS[0])
             for host in HOSTS:
                 self._hosts.write_keys(host, keys)
                 self._restart_worker(host, "worker-restart")
+            self._await_status()
         self._hosts.key = new
 
     def _restart_worker(self, host: str, verb: str) -> None:
