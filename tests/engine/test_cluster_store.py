@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from functools import partial
 
 import pytest
@@ -13,6 +13,8 @@ from tests.e2e.store_hosts import STORE
 from tests.engine.engine import IMAGE
 from tests.engine.store_host import HOST, DockerHost, running
 from tests.waiting import eventually
+
+from swarmnet.api.v1 import control_pb2
 
 
 @pytest.fixture(scope="module")
@@ -133,8 +135,10 @@ def test_network_can_be_removed_right_after_its_last_container(host: DockerHost,
     host.create_network("brief")
     host.serve("box", "--network brief")
     assert "has active endpoints" in host.hosts.run(remover, "network", "rm", "brief").stderr
-    host.docker("rm -f box")
-    host.hosts.ok(remover, "network", "rm", "brief")
+    with closing(host.hosts.ask(remover)) as api:  # the CLI's start would give the worker time to catch up
+        api.GetNetwork(request := control_pb2.GetRequest(ref="brief"))
+        host.docker("rm -f box")
+        api.RemoveNetwork(request)
     eventually(lambda: "brief" not in host.networks(), "the engine drops the network")
 
 
