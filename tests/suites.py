@@ -75,6 +75,7 @@ _NIGHTLY_ESP: Final = " ".join(
         # unit/worker/network/test_prober.py
         "e2e/test_home_router.py::test_first_packet_through_a_new_tunnel_arrives_in_both_directions",
         "e2e/test_local_faults.py",  # kernel/test_repair.py, and the full disks of unit/worker
+        "e2e/test_cluster_store_upgrade.py",  # test_released_stores.py and test_store_pair_keys.py in unit
         "e2e/test_cluster_store_keys.py",  # test_cluster_store.py and test_encrypted_swarm.py
         # Its other test, and unit/worker/test_store_pair_keys.py
         "e2e/test_store_status.py::test_encryption_is_verified_with_and_without_the_store",

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import io
 import os
+import signal
 import subprocess
 import tarfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -76,16 +77,20 @@ class Engine:
             self._process = self.popen(argv, stdout=log, stderr=log)
 
     def kill(self) -> None:
-        if self._process is not None:
-            self._process.kill()
-        self.stop()
+        self._end(signal.SIGKILL)
 
     def stop(self) -> None:
         """Stop dockerd. With live restore, its containers keep running."""
-        if self._process is not None:
-            self._process.terminate()
-            self._process.wait()
-            self._process = None
+        self._end(signal.SIGTERM)
+
+    def _end(self, number: signal.Signals) -> None:
+        if (process := self._process) is None:
+            return
+        with suppress(FileNotFoundError, ProcessLookupError):  # it has ended, as in a power cut
+            if process.poll() is None:
+                os.kill(_dockerd_pid(process.pid), number)
+        process.wait()
+        self._process = None
 
     def remove(self) -> None:
         """Stop dockerd and unmount its leftover mounts, so that its directory can be removed."""
@@ -114,6 +119,13 @@ class Engine:
             check=False,
             timeout=TIMEOUT_S,
         )
+
+
+def _dockerd_pid(pid: int) -> int:
+    """Return the process to signal. From outside a lab, that is the child of nsenter, which relays none."""
+    is_nsenter = Path(f"/proc/{pid}/comm").read_text() == "nsenter\n"
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split() if is_nsenter else []
+    return int(children[0]) if children else pid
 
 
 @contextmanager

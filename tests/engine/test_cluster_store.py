@@ -112,6 +112,16 @@ def test_containers_return_with_their_names_addresses_and_ports(
     assert addresses() == before
 
 
+def test_containers_keep_their_addresses_when_the_engine_restarts_without_the_store(host: DockerHost) -> None:
+    names = [f"app{number}" for number in range(5)]
+    for name in names:
+        host.serve(name, "--network blue --restart always")
+    before = [host.client.wait_until_served(name, name, "a") for name in names]
+    with store_outage(host.hosts, HOST):
+        restart_engine(host)
+        assert [host.client.wait_until_served(name, name, "a") for name in names] == before
+
+
 def test_running_container_connects_and_disconnects(host: DockerHost) -> None:
     host.serve("box", "")
     host.docker("network connect --alias other --ip 10.7.0.78 blue box")

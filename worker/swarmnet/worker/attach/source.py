@@ -21,6 +21,10 @@ _PARALLEL_CALLS: Final = 8
 class LeaseSource(Protocol):
     """Grants leases. They are retained and released through the statuses that the worker reports."""
 
+    distributes_names: bool
+    """True if other nodes learn names from the source. While it is away, a rename then works on this node,
+    but the others keep the old names. Otherwise the source only signs names, and gossip withdraws them."""
+
     def is_connected(self) -> bool: ...
     def explain_absence(self) -> str:
         """Return why the source is not connected."""
@@ -34,12 +38,13 @@ class LeaseSource(Protocol):
     async def acquire(self, key: Key, network: str, names: Sequence[str], address: str) -> str:
         """Return the id of a new lease. The caller limits the time."""
 
-    def can_rename(self) -> bool: ...
     async def rename(self, lease_id: str, names: Sequence[str]) -> None: ...
 
 
 class Managers:
     """The managers as a lease source. `cluster_version` returns None while there is no session."""
+
+    distributes_names = False
 
     def __init__(self, ask: Ask, cluster_version: Callable[[], int | None]) -> None:
         self._ask, self._cluster_version = ask, cluster_version
@@ -68,9 +73,6 @@ class Managers:
                     return str((await self._ask(lambda stub: stub.Attach(request, timeout=_CALL_S))).task_id)
                 except (Unavailable, OutcomeUnknown):  # the request id makes a retry safe
                     await asyncio.sleep(_RETRY_S)
-
-    def can_rename(self) -> bool:
-        return self.is_connected()
 
     async def rename(self, lease_id: str, names: Sequence[str]) -> None:
         request = dispatcher.RenameLeaseRequest(task_id=lease_id, names=names)

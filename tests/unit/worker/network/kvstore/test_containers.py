@@ -54,10 +54,10 @@ async def test_running_replica_of_a_silent_host_hides_a_stopped_one(store, hosts
     a, b = await hosts(1), await hosts(2)
     blue = await create(a, "blue")
     await start(b, "blue", "web-1", "web")
-    b.endpoints.set_state(await start(b, "blue", "web-2", "web"), shared.SharedEndpoint.STOPPED)
+    b.endpoints.set_state(await start(b, "blue", "web-2", "web"), SharedEndpoint.STOPPED)
     stopped = f"endpoints/{blue}/10.0.0.3"
     records = a.registry.cache.records
-    await a.until(lambda: stopped in records and records[stopped].state == shared.SharedEndpoint.STOPPED)
+    await a.until(lambda: stopped in records and records[stopped].state == SharedEndpoint.STOPPED)
     await a.until(lambda: view(a, blue) == {"10.0.0.2": ("web-1", "web"), "10.0.0.3": ()})
     await silence(store, b, a)
     assert view(a, blue) == {"10.0.0.2": ("web-1", "web"), "10.0.0.3": ("web-2",)}
