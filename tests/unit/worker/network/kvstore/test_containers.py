@@ -8,7 +8,6 @@ from tests.unit.worker.network.kvstore.acts import address_of, silence, start, v
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
-from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1.shared_pb2 import SharedEndpoint
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument
 
