@@ -325,6 +325,7 @@ test-extended: setup
 
 test-nightly: setup .venv/bin/consul .venv/bin/docker-compose-v2 .venv/host-programs out/applications/built
 	@$(MAKE) --no-print-directory test-wheel ARGS=
+	$(BIN)/python -c 'import bench.previous_release as r; r.install_release("0.7.0")'   # the ESP kernel has no network
 	CONSUL=$(CURDIR)/$(BIN)/consul $(SUITE)
 
 test-bench: setup
@@ -470,6 +471,7 @@ upgrade: setup
 	  "$(or $(FROM),$(error FROM=RELEASE, a number such as 0.2.0 or a commit))")
 	$(RUN_KERNEL) $$previous/.venv/bin/swarmnet lab run --kernel host --managers 3 --workers 3 --host outside --logs $$previous/logs -- \
 	  $(CURDIR)/$(BIN)/python -m tests.hitless.upgrade $$previous/.venv/bin
+	FROM=$(FROM) $(RUN_KERNEL) $(PYTEST) -p no:xdist -s tests/e2e/test_cluster_store_upgrade.py
 
 kills: setup
 	@$(RUN_KERNEL) $(BIN)/python -m tests.kills.run --kills $(or $(KILLS),200) --seed $(or $(SEED),1) $(ARGS)

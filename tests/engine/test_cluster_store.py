@@ -176,6 +176,7 @@ def test_container_stops_using_an_address_that_was_freed_and_given_away(host: Do
     assert winner.pings(client.address)
     assert not host.reaches("loser", client.address)
     assert (client.resolve("loser"), client.resolve("winner")) == ([], [address])
+    eventually(lambda: "container loser has lost its network" in hosts.run(HOST, "status").stdout, "status")
 
     host.docker("restart loser")
     assert client.wait_until_served("loser", "loser") != address

@@ -133,7 +133,10 @@ async def test_lease_outlasts_a_new_password(guard: Guard, connect: Open, tmp_pa
     await guard.allow(NEW, MINIMAL[guard.kind])
     login(tmp_path / "password", NEW)
 
-    await retry(lambda: store.get(f"{ROOT}a"), Unavailable)
+    if guard.kind == "etcd":  # it logs in again, and so needs no failure to read the file
+        await store.get(f"{ROOT}a")
+    else:
+        await retry(lambda: store.get(f"{ROOT}a"), Unavailable)
 
     assert await store.keep(lease)
 

@@ -9,6 +9,7 @@ from tests.unit.worker.test_worker_local import Host, QuietKernel
 from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.xfrm import KeySource, SaCache, fingerprint, sending_spi
 from swarmnet.core.network.keys.derivation import esp_key
 from swarmnet.core.network.keys.rotation import Terms
@@ -46,7 +47,7 @@ class Cluster:
     def __init__(self, folder):
         self.folder, self.hosts, self.kernels, self.workers = folder, {}, {}, {}
 
-    async def start(self, number, keys=(KEY,)):
+    async def start(self, number, keys=(KEY,), *, wait=True):
         """Start or restart a host's worker."""
         if number in self.workers:
             await self.workers.pop(number).stop()
@@ -62,7 +63,7 @@ class Cluster:
             config, store, lambda _: self.kernels[number]
         )
         await worker.start()
-        await until(lambda: worker.member.presence.lease)
+        await until(lambda: worker.member.presence.lease or not wait)
 
     async def join(self, *numbers):
         """Create an encrypted network with a container on each of these hosts."""
@@ -148,6 +149,17 @@ async def test_key_file_and_store_reveal_no_esp_key_and_each_epoch_has_its_own_p
         await cluster.reach(epoch, 1, 2, 3)
     assert first not in private_files(cluster, 1)
     assert (losses, cluster.derivable()) == ([], [])
+
+
+async def test_member_without_its_key_file_takes_no_other_host_for_silent(cluster):
+    for number in (1, 2):
+        await cluster.start(number)
+    await cluster.start(2, keys=(), wait=False)
+    worker = cluster.workers[2]
+    await until(worker.member.registry.connected.is_set)
+    status = await worker.overview.status()
+    assert {each.node.state for each in status.nodes if not each.self} == {types.NODE_STATE_UNKNOWN}
+    assert "--cluster-store-keys" in status.hints[status.store_error]
 
 
 async def test_pair_keys_switch_on_without_a_loss_when_the_last_host_can_follow(cluster):

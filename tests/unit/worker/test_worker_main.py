@@ -153,3 +153,10 @@ def test_state_of_a_newer_release_is_refused(tmp_path):
     (tmp_path / "state/release.json").write_text('{"format": 999, "release": "99.0"}')
     with pytest.raises(FailedPrecondition, match="format 999"):
         config_of(command.parser().parse_args(parsed(tmp_path, "--advertise-addr", "192.0.2.7")))
+
+
+@pytest.mark.parametrize("address", ["eth0:2376", "192.0.2.7:2376", "[2001:db8::7]:2376"])
+def test_dockers_port_in_cluster_advertise_is_named(tmp_path, address):
+    options = parsed(tmp_path, "--cluster-store=etcd://127.0.0.1:2379", f"--cluster-advertise={address}")
+    with pytest.raises(InvalidArgument, match="it takes no port"):
+        config_of(command.parser().parse_args(options))

@@ -7,7 +7,7 @@ resolvers are the same as in swarm mode.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from importlib.metadata import version
@@ -51,6 +51,7 @@ from swarmnet.worker.runtime import Datapath, Runtime, ShowNetworks
 
 log = structlog.get_logger()
 
+_RESTART_CONTAINER: Final = "Restart it, or remove it if another container has replaced it."
 _BATCH_S: Final = 0.01
 """The delay for batching store changes: a new endpoint's name and address arrive one round trip apart."""
 
@@ -165,7 +166,21 @@ class StoreModeMember:
 
     def errors(self) -> list[str]:
         """Return the current error of each component that has one."""
-        return list(dict.fromkeys(filter(None, (each.last_error for each in self._parts))))
+        errors = (*(each.last_error for each in self._parts), *self._lost_addresses())
+        return list(dict.fromkeys(filter(None, errors)))
+
+    def hints(self) -> dict[str, str]:
+        """Return what to do about some of the `errors`, by error."""
+        hints = dict.fromkeys(self._lost_addresses(), _RESTART_CONTAINER)
+        if self.presence.error is not None:
+            hints[self.presence.error.message] = self.presence.error.hint
+        return hints | {self.registry.last_error: self.registry.last_hint}
+
+    def _lost_addresses(self) -> Iterator[str]:
+        """Yield an error for each running container whose address was freed, and that gets no other."""
+        for id_, lease in self.attacher.by_id().items():
+            if lease.mount is not None and lease.error and id_ not in self.endpoints.by_id:
+                yield f"container {lease.identity.names[0]} has lost its network: {lease.error}"
 
     def check(self, network: types.Network) -> None:
         """Raise FailedPrecondition if this host cannot join the network or is not registered in the store."""

@@ -33,12 +33,16 @@ class StoreOverview:
         member.datapath.on_applied = self._reachability.update
 
     async def status(self) -> local.StoreStatus:
-        registry, is_connected = self._registry, self._registry.connected.is_set()
+        registry, is_connected = self._registry, self._is_following()
         keys = (await self._member.service.list_keys(control.ListKeysRequest())).keys
         if not is_connected:  # acknowledgements are in the presence entries, which are stale
             for view in keys:
                 view.ClearField("waiting_for")
         cache, store_error = registry.cache, "" if is_connected else registry.last_error
+        hints = self._member.hints()
+        if cache.is_locked_out():
+            refusal = registry.locked_out()
+            store_error, hints[refusal.message] = refusal.message, refusal.hint
         older, keyless = overview.hosts_without_authentication(cache, registry.host_id)
         return local.StoreStatus(
             url=self._url,
@@ -54,7 +58,13 @@ class StoreOverview:
             keyless_host_ids=keyless,
             unauthentic=sorted(cache.unauthentic)[:_LISTED_RECORDS],
             unauthentic_count=len(cache.unauthentic),
+            hints={error: hint for error, hint in hints.items() if error and hint},
+            locked_out=cache.is_locked_out(),
         )
+
+    def _is_following(self) -> bool:
+        """Report whether the cache is current. Without the key, it takes every host for silent."""
+        return self._registry.connected.is_set() and not self._registry.cache.is_locked_out()
 
     async def list_nodes(self, request: control.ListNodesRequest) -> control.ListNodesResponse:
         views = self._nodes()
@@ -136,7 +146,7 @@ class StoreOverview:
             disk_low=runtime.health.warning,
         )
         abilities.report(runtime.abilities.table, capabilities)
-        cache, is_connected = self._registry.cache, self._registry.connected.is_set()
+        cache, is_connected = self._registry.cache, self._is_following()
         return overview.node_views(cache, self._member.presence.host, capabilities, is_connected=is_connected)
 
     def _key_errors(self) -> Iterator[local.HostKeyError]:

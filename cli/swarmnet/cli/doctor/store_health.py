@@ -31,7 +31,8 @@ _SEE_LOG: Final = "Run `swarmnet monitor --worker` on this host for details."
 def findings(status: StoreStatus, now_s: float) -> Iterator[Finding]:
     """Yield the findings of `swarmnet status`."""
     yield _store(status)
-    yield from (Finding("worker", one_line(each), "problem", _SEE_LOG) for each in status.errors)
+    for error in status.errors:
+        yield Finding("worker", one_line(error), "problem", status.hints.get(error) or _SEE_LOG)
     yield from cluster_findings(status, now_s)
     yield from swarm_health.full_disks(_as_swarm(status))
     for each in condition_findings(own_conditions(status.nodes)):
@@ -41,6 +42,8 @@ def findings(status: StoreStatus, now_s: float) -> Iterator[Finding]:
 def cluster_findings(status: StoreStatus, now_s: float) -> Iterator[Finding]:
     """Yield the findings that `doctor` does not get from its checks of this host."""
     yield from _hosts(status)
+    if status.locked_out:  # it can judge neither keys nor records
+        return
     yield from _key_errors(status)
     if status.keys:
         yield _overdue_rotations(status, now_s) or swarm_health.keys(_as_swarm(status), now_s)
@@ -56,7 +59,7 @@ def _store(status: StoreStatus) -> Finding:
     if status.connected:
         return Finding("store", f"connected to {status.url}")
     message = one_line(status.store_error) or f"not connected to {status.url} yet"
-    fix = (
+    fix = status.hints.get(status.store_error) or (
         "Check the store's servers, and this host's connection and credentials. The worker keeps trying. "
         "Meanwhile traffic continues, but changes fail."
     )

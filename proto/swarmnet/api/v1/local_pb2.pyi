@@ -62,6 +62,26 @@ class StoreStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class HintsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     URL_FIELD_NUMBER: _builtins.int
     CONNECTED_FIELD_NUMBER: _builtins.int
     STORE_ERROR_FIELD_NUMBER: _builtins.int
@@ -75,6 +95,8 @@ class StoreStatus(_message.Message):
     KEYLESS_HOST_IDS_FIELD_NUMBER: _builtins.int
     UNAUTHENTIC_FIELD_NUMBER: _builtins.int
     UNAUTHENTIC_COUNT_FIELD_NUMBER: _builtins.int
+    HINTS_FIELD_NUMBER: _builtins.int
+    LOCKED_OUT_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     connected: _builtins.bool
     """otherwise the rest may be stale, and other hosts are UNKNOWN"""
@@ -83,6 +105,8 @@ class StoreStatus(_message.Message):
     authenticates: _builtins.bool
     """records are authenticated, and new epochs have pair keys"""
     unauthentic_count: _builtins.int
+    locked_out: _builtins.bool
+    """this host lacks the key of the records, and so is not `connected`"""
     @_builtins.property
     def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the other errors of this host's worker"""
@@ -111,6 +135,10 @@ class StoreStatus(_message.Message):
     def unauthentic(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the first 100 store keys that are ignored because they fail authentication"""
 
+    @_builtins.property
+    def hints(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """what to do, for `store_error` and some of the `errors`"""
+
     def __init__(
         self,
         *,
@@ -127,10 +155,12 @@ class StoreStatus(_message.Message):
         keyless_host_ids: _abc.Iterable[_builtins.str] | None = ...,
         unauthentic: _abc.Iterable[_builtins.str] | None = ...,
         unauthentic_count: _builtins.int = ...,
+        hints: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        locked_out: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "authenticates", b"authenticates", "connected", b"connected", "errors", b"errors", "key_errors", b"key_errors", "keyless_host_ids", b"keyless_host_ids", "keys", b"keys", "nodes", b"nodes", "older_host_ids", b"older_host_ids", "store_error", b"store_error", "unauthentic", b"unauthentic", "unauthentic_count", b"unauthentic_count", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "authenticates", b"authenticates", "connected", b"connected", "errors", b"errors", "hints", b"hints", "key_errors", b"key_errors", "keyless_host_ids", b"keyless_host_ids", "keys", b"keys", "locked_out", b"locked_out", "nodes", b"nodes", "older_host_ids", b"older_host_ids", "store_error", b"store_error", "unauthentic", b"unauthentic", "unauthentic_count", b"unauthentic_count", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

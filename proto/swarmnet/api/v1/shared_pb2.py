@@ -26,7 +26,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as swarmnet_dot_api_dot_v1_dot_dispat
 from swarmnet.api.v1 import types_pb2 as swarmnet_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cswarmnet/api/v1/shared.proto\x12\x0fswarmnet.api.v1\x1a swarmnet/api/v1/dispatcher.proto\x1a\x1bswarmnet/api/v1/types.proto\"\xe1\x01\n\x0eSharedNetworks\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x1a\n\x12last_network_index\x18\x03 \x01(\r\x12*\n\x08networks\x18\x04 \x03(\x0b\x32\x18.swarmnet.api.v1.Network\x12\x0f\n\x07leaving\x18\x05 \x03(\t\x12\x16\n\x0e\x61uthentication\x18\x06 \x01(\t\x12+\n\x05\x66reed\x18\x07 \x03(\x0b\x32\x1c.swarmnet.api.v1.SharedFreed\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"B\n\x0bSharedFreed\x12\x0f\n\x07host_id\x18\x01 \x01(\t\x12\x13\n\x0b\x65ndpoint_id\x18\x02 \x01(\t\x12\r\n\x05stamp\x18\x03 \x01(\x04\"\x9e\x02\n\nSharedHost\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\r\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12\x19\n\x11\x64\x61ta_path_address\x18\x04 \x01(\t\x12\x15\n\rdata_path_udp\x18\x05 \x01(\x08\x12\x13\n\x0bpath_probes\x18\x06 \x01(\x08\x12\x0f\n\x07version\x18\x07 \x01(\t\x12\x10\n\x08pair_key\x18\x08 \x01(\x0c\x12\x37\n\x0f\x65poch_pair_keys\x18\t \x03(\x0b\x32\x1e.swarmnet.api.v1.SharedPairKey\x12\x11\n\tendpoints\x18\n \x03(\x06\x12\x11\n\tlisted_at\x18\x0b \x01(\x04\x12\r\n\x05stamp\x18\x0e \x01(\x04\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"?\n\rSharedPairKey\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0b\n\x03key\x18\x03 \x01(\x0c\"\\\n\x0eSharedPresence\x12\x0f\n\x07host_id\x18\x01 \x01(\t\x12,\n\x06scopes\x18\x02 \x03(\x0b\x32\x1c.swarmnet.api.v1.ScopeReport\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"\xd3\x01\n\x0eSharedEndpoint\x12#\n\x04task\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Task\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0b\n\x03pid\x18\x03 \x01(\r\x12\x34\n\x05state\x18\x04 \x01(\x0e\x32%.swarmnet.api.v1.SharedEndpoint.State\x12\r\n\x05stamp\x18\x0e \x01(\x04\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"/\n\x05State\x12\x0c\n\x08STARTING\x10\x00\x12\x0b\n\x07RUNNING\x10\x01\x12\x0b\n\x07STOPPED\x10\x02\"J\n\nSharedName\x12\x0f\n\x07host_id\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12\r\n\x05stamp\x18\x0e \x01(\x04\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"+\n\nSharedKeys\x12\r\n\x05scope\x18\x01 \x01(\x0c\x12\x0e\n\x06sealed\x18\x02 \x01(\x0c\"\x9b\x01\n\x0cSharedMemory\x12;\n\x07\x65ntries\x18\x01 \x03(\x0b\x32*.swarmnet.api.v1.SharedMemory.EntriesEntry\x12\x0f\n\x07host_id\x18\x02 \x01(\t\x12\r\n\x05stamp\x18\x03 \x01(\x04\x1a.\n\x0c\x45ntriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cswarmnet/api/v1/shared.proto\x12\x0fswarmnet.api.v1\x1a swarmnet/api/v1/dispatcher.proto\x1a\x1bswarmnet/api/v1/types.proto\"\xe1\x01\n\x0eSharedNetworks\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x1a\n\x12last_network_index\x18\x03 \x01(\r\x12*\n\x08networks\x18\x04 \x03(\x0b\x32\x18.swarmnet.api.v1.Network\x12\x0f\n\x07leaving\x18\x05 \x03(\t\x12\x16\n\x0e\x61uthentication\x18\x06 \x01(\t\x12+\n\x05\x66reed\x18\x07 \x03(\x0b\x32\x1c.swarmnet.api.v1.SharedFreed\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"B\n\x0bSharedFreed\x12\x0f\n\x07host_id\x18\x01 \x01(\t\x12\x13\n\x0b\x65ndpoint_id\x18\x02 \x01(\t\x12\r\n\x05stamp\x18\x03 \x01(\x04\"\xae\x02\n\nSharedHost\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\r\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12\x19\n\x11\x64\x61ta_path_address\x18\x04 \x01(\t\x12\x15\n\rdata_path_udp\x18\x05 \x01(\x08\x12\x13\n\x0bpath_probes\x18\x06 \x01(\x08\x12\x0f\n\x07version\x18\x07 \x01(\t\x12\x10\n\x08pair_key\x18\x08 \x01(\x0c\x12\x37\n\x0f\x65poch_pair_keys\x18\t \x03(\x0b\x32\x1e.swarmnet.api.v1.SharedPairKey\x12\x11\n\tendpoints\x18\n \x03(\x06\x12\x11\n\tlisted_at\x18\x0b \x01(\x04\x12\x0e\n\x06wanted\x18\x0c \x03(\t\x12\r\n\x05stamp\x18\x0e \x01(\x04\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"?\n\rSharedPairKey\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x0b\n\x03key\x18\x03 \x01(\x0c\"\\\n\x0eSharedPresence\x12\x0f\n\x07host_id\x18\x01 \x01(\t\x12,\n\x06scopes\x18\x02 \x03(\x0b\x32\x1c.swarmnet.api.v1.ScopeReport\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"\xd3\x01\n\x0eSharedEndpoint\x12#\n\x04task\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Task\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0b\n\x03pid\x18\x03 \x01(\r\x12\x34\n\x05state\x18\x04 \x01(\x0e\x32%.swarmnet.api.v1.SharedEndpoint.State\x12\r\n\x05stamp\x18\x0e \x01(\x04\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"/\n\x05State\x12\x0c\n\x08STARTING\x10\x00\x12\x0b\n\x07RUNNING\x10\x01\x12\x0b\n\x07STOPPED\x10\x02\"J\n\nSharedName\x12\x0f\n\x07host_id\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12\r\n\x05stamp\x18\x0e \x01(\x04\x12\x0b\n\x03tag\x18\x0f \x01(\x0c\"+\n\nSharedKeys\x12\r\n\x05scope\x18\x01 \x01(\x0c\x12\x0e\n\x06sealed\x18\x02 \x01(\x0c\"\x9b\x01\n\x0cSharedMemory\x12;\n\x07\x65ntries\x18\x01 \x03(\x0b\x32*.swarmnet.api.v1.SharedMemory.EntriesEntry\x12\x0f\n\x07host_id\x18\x02 \x01(\t\x12\r\n\x05stamp\x18\x03 \x01(\x04\x1a.\n\x0c\x45ntriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,21 +41,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SHAREDFREED']._serialized_start=340
   _globals['_SHAREDFREED']._serialized_end=406
   _globals['_SHAREDHOST']._serialized_start=409
-  _globals['_SHAREDHOST']._serialized_end=695
-  _globals['_SHAREDPAIRKEY']._serialized_start=697
-  _globals['_SHAREDPAIRKEY']._serialized_end=760
-  _globals['_SHAREDPRESENCE']._serialized_start=762
-  _globals['_SHAREDPRESENCE']._serialized_end=854
-  _globals['_SHAREDENDPOINT']._serialized_start=857
-  _globals['_SHAREDENDPOINT']._serialized_end=1068
-  _globals['_SHAREDENDPOINT_STATE']._serialized_start=1021
-  _globals['_SHAREDENDPOINT_STATE']._serialized_end=1068
-  _globals['_SHAREDNAME']._serialized_start=1070
-  _globals['_SHAREDNAME']._serialized_end=1144
-  _globals['_SHAREDKEYS']._serialized_start=1146
-  _globals['_SHAREDKEYS']._serialized_end=1189
-  _globals['_SHAREDMEMORY']._serialized_start=1192
-  _globals['_SHAREDMEMORY']._serialized_end=1347
-  _globals['_SHAREDMEMORY_ENTRIESENTRY']._serialized_start=1301
-  _globals['_SHAREDMEMORY_ENTRIESENTRY']._serialized_end=1347
+  _globals['_SHAREDHOST']._serialized_end=711
+  _globals['_SHAREDPAIRKEY']._serialized_start=713
+  _globals['_SHAREDPAIRKEY']._serialized_end=776
+  _globals['_SHAREDPRESENCE']._serialized_start=778
+  _globals['_SHAREDPRESENCE']._serialized_end=870
+  _globals['_SHAREDENDPOINT']._serialized_start=873
+  _globals['_SHAREDENDPOINT']._serialized_end=1084
+  _globals['_SHAREDENDPOINT_STATE']._serialized_start=1037
+  _globals['_SHAREDENDPOINT_STATE']._serialized_end=1084
+  _globals['_SHAREDNAME']._serialized_start=1086
+  _globals['_SHAREDNAME']._serialized_end=1160
+  _globals['_SHAREDKEYS']._serialized_start=1162
+  _globals['_SHAREDKEYS']._serialized_end=1205
+  _globals['_SHAREDMEMORY']._serialized_start=1208
+  _globals['_SHAREDMEMORY']._serialized_end=1363
+  _globals['_SHAREDMEMORY_ENTRIESENTRY']._serialized_start=1317
+  _globals['_SHAREDMEMORY_ENTRIESENTRY']._serialized_end=1363
 # @@protoc_insertion_point(module_scope)

@@ -135,6 +135,7 @@ class SharedHost(_message.Message):
     EPOCH_PAIR_KEYS_FIELD_NUMBER: _builtins.int
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     LISTED_AT_FIELD_NUMBER: _builtins.int
+    WANTED_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
     TAG_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -163,6 +164,10 @@ class SharedHost(_message.Message):
         earlier stamp that is not among them has ended. The host renews the list before it deletes a claim.
         """
 
+    @_builtins.property
+    def wanted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """keys of addresses that it waits for; a stopped container gives one up"""
+
     def __init__(
         self,
         *,
@@ -177,12 +182,13 @@ class SharedHost(_message.Message):
         epoch_pair_keys: _abc.Iterable[Global___SharedPairKey] | None = ...,
         endpoints: _abc.Iterable[_builtins.int] | None = ...,
         listed_at: _builtins.int = ...,
+        wanted: _abc.Iterable[_builtins.str] | None = ...,
         stamp: _builtins.int = ...,
         tag: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "endpoints", b"endpoints", "epoch_pair_keys", b"epoch_pair_keys", "hostname", b"hostname", "id", b"id", "index", b"index", "listed_at", b"listed_at", "pair_key", b"pair_key", "path_probes", b"path_probes", "stamp", b"stamp", "tag", b"tag", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "endpoints", b"endpoints", "epoch_pair_keys", b"epoch_pair_keys", "hostname", b"hostname", "id", b"id", "index", b"index", "listed_at", b"listed_at", "pair_key", b"pair_key", "path_probes", b"path_probes", "stamp", b"stamp", "tag", b"tag", "version", b"version", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

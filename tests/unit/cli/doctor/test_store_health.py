@@ -120,6 +120,13 @@ def test_without_the_store_no_host_is_silent_and_dead_tunnels_still_show(
     ]
 
 
+def test_an_error_comes_with_its_own_remedy(host: Host, worker: FakeSwarm) -> None:
+    status = cluster(connected=False)
+    status.store_error, status.errors[:] = "another cluster", ["a copy"]
+    status.hints.update({"another cluster": "Remove the cache.", "a copy": "Remove the id."})
+    assert problems(host, worker, status) == dict(status.hints)
+
+
 def test_errors_of_this_host_of_keys_and_of_records(host: Host, worker: FakeSwarm) -> None:
     status = cluster(present="23")
     status.errors.append("host h9 has the address 192.0.2.1 already")

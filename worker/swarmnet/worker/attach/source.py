@@ -10,7 +10,7 @@ from typing import Final, Protocol
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition, OutcomeUnknown, Unavailable
-from swarmnet.core.network.leases import Key
+from swarmnet.core.network.leases import Want
 from swarmnet.worker.orchestrator.attachments import Ask
 
 _CALL_S: Final = 10.0
@@ -35,7 +35,7 @@ class LeaseSource(Protocol):
     async def check_network(self, network: str) -> None:
         """Raise if the source is known to refuse this node new leases on a network."""
 
-    async def acquire(self, key: Key, network: str, names: Sequence[str], address: str) -> str:
+    async def acquire(self, want: Want) -> str:
         """Return the id of a new lease. The caller limits the time."""
 
     async def rename(self, lease_id: str, names: Sequence[str]) -> None: ...
@@ -63,9 +63,12 @@ class Managers:
         if fixed_address and version < Feature.LEASES.since:
             raise FailedPrecondition("a fixed address needs cluster version 0.4", hint="Upgrade all nodes.")
 
-    async def acquire(self, key: Key, network: str, names: Sequence[str], address: str) -> str:
+    async def acquire(self, want: Want) -> str:
         request = dispatcher.AttachTaskRequest(
-            network=network, external_names=names, address=address, request_id=secrets.token_hex(16)
+            network=want.network,
+            external_names=want.names,
+            address=want.address,
+            request_id=secrets.token_hex(16),
         )
         async with self._turns:
             while True:

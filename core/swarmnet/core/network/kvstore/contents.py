@@ -78,6 +78,11 @@ class Contents:
         """Return the store keys that reserve a host's addresses, then its names, with their endpoint ids."""
         return dict(sorted(self._claims.get(host_id, {}).items()))
 
+    def wanted_endpoints(self) -> set[str]:
+        """Return the ids of the endpoints whose addresses a present host is waiting for."""
+        wanted = (key for index, host in self.hosts.items() if index in self.present for key in host.wanted)
+        return {self.claimants[key].endpoint_id for key in wanted if key in self.claimants}
+
     def is_listed(self, holder: Claimant) -> bool:
         """Report whether an endpoint is in the list in its host's record."""
         return mark_of(holder.endpoint_id) in self._listed.get(holder.host_id, ())

@@ -6,7 +6,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.kvstore.records import ROOT
-from swarmnet.core.network.leases import Key
+from swarmnet.core.network.leases import Key, Want
 from swarmnet.core.secret import SecretBytes
 
 PREFIX = f"here/{ROOT}"
@@ -19,7 +19,7 @@ def id_of(host):
 
 async def start(host, network, *names, address=""):
     """Start a container, and return the id of its lease."""
-    id_ = await host.leases.acquire(Key("cni", names[0], "eth0"), network, names, address)
+    id_ = await host.leases.acquire(Want(Key("cni", names[0], "eth0"), network, names, address))
     host.endpoints.set_state(id_, shared.SharedEndpoint.RUNNING)
     return id_
 

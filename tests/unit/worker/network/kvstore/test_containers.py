@@ -10,6 +10,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1.shared_pb2 import SharedEndpoint
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument
+from swarmnet.core.network.leases import Key, Want
+from swarmnet.worker.network.kvstore import local_endpoints
 
 
 async def test_replicas_share_names_which_resolve_only_while_they_run(hosts):
@@ -62,7 +64,8 @@ async def test_running_replica_of_a_silent_host_hides_a_stopped_one(store, hosts
     assert view(a, blue) == {"10.0.0.2": ("web-1", "web"), "10.0.0.3": ("web-2",)}
 
 
-async def test_fixed_address_is_granted_once_and_again_after_its_release(hosts):
+async def test_fixed_address_is_granted_once_and_again_after_its_release(hosts, monkeypatch):
+    monkeypatch.setattr(local_endpoints, "RECALL_S", 0.01)
     a, b = await hosts(1), await hosts(2)
     await create(a, "blue", subnet="10.9.0.0/24")
     first = await start(a, "blue", "db", address="10.9.0.50")
@@ -72,6 +75,21 @@ async def test_fixed_address_is_granted_once_and_again_after_its_release(hosts):
         await start(b, "blue", "other", address="10.9.0.50")
     a.endpoints.remove(first)
     assert address_of(a, await start(a, "blue", "db", address="10.9.0.50")) == "10.9.0.50"
+
+
+async def test_fixed_address_moves_from_a_container_that_has_just_stopped_on_another_host(hosts):
+    a, b = await hosts(1), await hosts(2)
+    await create(a, "blue", subnet="10.9.0.0/24")
+    old = await start(a, "blue", "db", address="10.9.0.50")
+    stamp = b.presence.host.stamp
+    with pytest.raises(AlreadyExists):  # the worker's own attempt for a container that lost this address
+        await b.leases.acquire(Want(Key("cni", "db", "eth0"), "blue", ("db",), "10.9.0.50", is_repair=True))
+    assert b.presence.host.stamp == stamp  # it has asked no host for the address
+    moving = asyncio.create_task(start(b, "blue", "db", address="10.9.0.50"))
+    await a.until(lambda: a.leases.grants().recalled == {old})
+    a.endpoints.remove(old)  # as the attacher does with a recalled lease once its container has stopped
+    assert address_of(b, await moving) == "10.9.0.50"
+    await a.until(lambda: not any(each.wanted for each in a.registry.cache.hosts.values()))
 
 
 @pytest.mark.parametrize(("name", "address"), [("no name", ""), ("db", "10.8.0.5"), ("db", "10.9.0.1")])

@@ -4,7 +4,7 @@ import asyncio
 
 from tests.kv.host import create
 
-from swarmnet.core.network.leases import Identity, Key, Lease, State
+from swarmnet.core.network.leases import Identity, Key, Lease, State, Want
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.mounts import Mounts
@@ -14,7 +14,7 @@ from swarmnet.worker.attach.records import Records
 async def test_container_that_takes_another_lease_gets_its_names_without_the_store(hosts, store, tmp_path):
     host, key = await hosts(1), Key("docker", "c1", "e1")
     network = await create(host, "blue")
-    id_ = await host.leases.acquire(key, "blue", ["db"], "")
+    id_ = await host.leases.acquire(Want(key, "blue", ("db",)))
     store.away = True
     await host.until(lambda: not host.leases.is_connected())
 

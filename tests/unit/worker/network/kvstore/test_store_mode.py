@@ -31,7 +31,7 @@ from swarmnet.core.ids import make_id
 from swarmnet.core.network.keys.rotation import Terms
 from swarmnet.core.network.kvstore.records import ENDPOINTS, HOSTS, KEYS, NAMES, NETWORKS, ROOT
 from swarmnet.core.network.kvstore.sealing import read_scope
-from swarmnet.core.network.leases import Key
+from swarmnet.core.network.leases import Key, Want
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.kvstore import keyring, memory
 from swarmnet.worker.network.kvstore.assignment import network_assignment
@@ -81,7 +81,7 @@ async def test_attached_process_has_a_lease_until_it_exits(hosts) -> None:
     await a.until(lambda: a.discovery.endpoints(network_id))
     process = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
     leases = a.leases
-    id_ = await leases.acquire(Key("process", str(process.pid), "l" * 25), "blue", ["web"], "")
+    id_ = await leases.acquire(Want(Key("process", str(process.pid), "l" * 25), "blue", ("web",)))
     endpoints = a.endpoints.by_id.values()
     assignment = network_assignment(a.registry.cache, a.presence.host, endpoints, a.keyring.of)
     assert leases.grants().endpoints[id_].network_id == network_id

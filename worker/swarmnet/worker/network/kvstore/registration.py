@@ -7,11 +7,12 @@ another address, so either one writes nothing until the store shows that no othe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 from swarmnet.api.v1 import shared_pb2 as shared
-from swarmnet.core.errors import FailedPrecondition, Unavailable
+from swarmnet.core.errors import FailedPrecondition, SwarmnetError, Unavailable
 from swarmnet.core.limits import MAX_NODES
 from swarmnet.core.network.addresses import next_index
 from swarmnet.core.network.kvstore.claims import mark_of
@@ -65,6 +66,18 @@ class Registration:
         self.host.endpoints[:] = sorted(map(mark_of, ids))
         self.host.listed_at = self._registry.next_stamp()
         await self.write()
+
+    @asynccontextmanager
+    async def wanting(self, key: str) -> AsyncIterator[None]:
+        """Ask the host that has an address to release it, unless its container runs."""
+        self.host.wanted.append(key)
+        try:
+            await self.write()
+            yield
+        finally:
+            self.host.wanted.remove(key)
+            with suppress(SwarmnetError):  # `Presence` writes it when the store is back
+                await self.write()
 
     async def write(self, *, always: bool = False) -> None:
         """Write the record if the store lacks it, allocating an index if it has none.

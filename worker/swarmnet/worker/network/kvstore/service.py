@@ -34,14 +34,12 @@ from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.network.networks import is_as_requested, is_encrypted
 from swarmnet.core.store.calls import reused
 from swarmnet.worker.network.kvstore.keyring import Keyring
-from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints
+from swarmnet.worker.network.kvstore.local_endpoints import RECALL_S, LocalEndpoints
 from swarmnet.worker.network.kvstore.reaper import free_endpoint, free_host
 from swarmnet.worker.network.kvstore.registry import Registry
 
 _REPORT_S: Final = 1.0
 """The time for a host to report that a container has stopped, as just before `network rm` in a script."""
-_RECALL_S: Final = 5.0
-"""The time for hosts to release the addresses of stopped containers."""
 _SERVICE: Final = "swarmnet.api.v1.Control"
 Request = TypeVar("Request", bound=Message)
 
@@ -124,7 +122,7 @@ class StoreModeService:
             await self._registry.change_networks(
                 lambda found: changes.with_leaving_mark(found, network, leaving=True)
             )
-            await self._wait_until_none(network, lambda _: True, _RECALL_S)
+            await self._wait_until_none(network, lambda _: True, RECALL_S)
         except FailedPrecondition:
             await self._registry.change_networks(
                 lambda found: changes.with_leaving_mark(found, network, leaving=False)
@@ -222,9 +220,18 @@ class StoreModeService:
         holder, name = claimant(endpoint), name_of(endpoint)
         host = self._registry.cache.host_of(holder.host_id)
         where = host.hostname if host is not None else holder.host_id
-        if holder.host_id == self._registry.host_id:
-            self._disconnect_own(self._local.by_id.get(holder.endpoint_id, endpoint), network)
-        elif self._registry.cache.is_present(holder.host_id):
+        is_own = holder.host_id == self._registry.host_id
+        is_heard = is_own or self._registry.cache.is_present(holder.host_id)
+        current = self._local.by_id.get(holder.endpoint_id, endpoint)
+        if is_heard and is_container(current) and not is_retained(current):
+            raise FailedPrecondition(
+                f"{name} on host {where} was connected to network {network.name} by its container runtime",
+                hint="Stop it, or disconnect it there: "
+                f"`docker network disconnect {network.name} {shlex.quote(name)}`.",
+            )
+        if is_own:
+            self._local.end(holder.endpoint_id)
+        elif is_heard:
             raise FailedPrecondition(
                 f"{name} runs on host {where}", hint="Run the same command on that host."
             )
@@ -237,16 +244,6 @@ class StoreModeService:
         else:
             await free_endpoint(self._registry, holder)
         return local.DisconnectResponse()
-
-    def _disconnect_own(self, endpoint: shared.SharedEndpoint, network: types.Network) -> None:
-        if is_container(endpoint) and not is_retained(endpoint):
-            name = name_of(endpoint)
-            raise FailedPrecondition(
-                f"{name} was connected to network {network.name} by its container runtime",
-                hint="Stop it, or disconnect it there: "
-                f"`docker network disconnect {network.name} {shlex.quote(name)}`.",
-            )
-        self._local.end(endpoint.task.meta.id)
 
     async def remove_host(self, host_id: str) -> None:
         """Remove a silent host, and free its addresses. Raise FailedPrecondition if it is not silent."""
