@@ -2,6 +2,7 @@
 
 import pytest
 from tests.kv.host import Host
+from tests.timeouts import NEVER_S
 from tests.unit.memory_store import MemoryStore
 
 from swarmnet.worker.network.kvstore import local_endpoints, presence, reaper, registry, repair, service
@@ -17,6 +18,9 @@ def store(monkeypatch):
     monkeypatch.setattr(repair, "_FIRST_DELAY_S", 0.01)
     monkeypatch.setattr(repair, "_LONGEST_DELAY_S", 0.02)
     monkeypatch.setattr(service, "_REPORT_S", 0.01)
+    for module in (service, local_endpoints):
+        monkeypatch.setattr(module, "RECALL_S", NEVER_S)
+    monkeypatch.setattr(registry, "_REPAIR_S", NEVER_S)
     monkeypatch.setattr(local_endpoints, "YIELD_S", 0.05)
     return MemoryStore()
 

@@ -33,7 +33,7 @@ from swarmnet.core.network.kvstore.records import ENDPOINTS, HOSTS, KEYS, NAMES,
 from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.network.leases import Key, Want
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.network.kvstore import keyring, memory
+from swarmnet.worker.network.kvstore import keyring, memory, service
 from swarmnet.worker.network.kvstore.assignment import network_assignment
 from swarmnet.worker.network.kvstore.stores.store import Entry
 from swarmnet.worker.orchestrator.store_processes import ExitWatch
@@ -124,7 +124,8 @@ async def test_full_network_is_reported_and_released_address_is_reused(hosts) ->
     assert await host.run("small") == addresses[2]
 
 
-async def test_network_in_use_is_not_removed_and_leaving_network_is_not_joined(hosts) -> None:
+async def test_network_in_use_is_not_removed_and_leaving_network_is_not_joined(hosts, monkeypatch) -> None:
+    monkeypatch.setattr(service, "RECALL_S", 0.01)
     a, b = await hosts(1), await hosts(2)
     await create(a, "blue")
     await b.run("blue", "web")
