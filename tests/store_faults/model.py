@@ -137,7 +137,8 @@ def after(state: State, step: Step) -> State:
     # The hosts that are on learn of everything except a power cut.
     unnoticed = {each for each in ended if new.host_off in ("", CONTAINERS[each].host)}
     together = {each for each in _restarted(state, step) if not CONTAINERS[each].address}
-    shuffled = together if len(together) > 1 and not new.host_off else set()
+    is_one_at_a_time = step.verb == "engine-restart" and not new.has_store(step.arguments[0])
+    shuffled = together if len(together) > 1 and not new.host_off and not is_one_at_a_time else set()
     return replace(new, lingering=state.lingering | unnoticed, shuffled=state.shuffled | shuffled)
 
 

@@ -81,7 +81,7 @@ class Endpoints:
             want = await self._with_candidates(want, free, name)
         if len(want.starting) > 1 and not self.is_engine_up:
             # If this refuses them, `Restarts` starts them one at a time, so that each is recognised.
-            await self._attacher.allow_exchange()
+            await self._attacher.allow_exchange(network_id)
         return _address(await self._attacher.reserve(want, timeout_s=_CALL_S))
 
     async def release(self, address: str) -> None:

@@ -25,7 +25,15 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, ResourceExhausted
 from swarmnet.core.network.keys.rotation import Terms
 from swarmnet.core.network.kvstore import contents, holders
-from swarmnet.core.network.kvstore.records import ENDPOINTS, HOSTS, KEYS, NAMES, NETWORKS, is_leased
+from swarmnet.core.network.kvstore.records import (
+    ENDPOINTS,
+    HOSTS,
+    KEYS,
+    NAMES,
+    NETWORKS,
+    is_leased,
+    is_retained,
+)
 from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.worker.compat.store_records import new_record
 from swarmnet.worker.network.kvstore import keyring
@@ -180,7 +188,8 @@ async def test_silent_host_keeps_its_addresses_until_the_network_is_full(store, 
     small = await create(a, "small", subnet="10.9.0.0/29")
     kept, lost = await start(b, "small", "db"), await start(b, "small", "web")
     b.endpoints.set_state(lost, shared.SharedEndpoint.STOPPED)
-    await a.until(lambda: view(a, small) == {"10.9.0.2": ("db",), "10.9.0.3": ()})
+    await a.until(lambda: view(a, small).get("10.9.0.2") == ("db",))
+    await a.until(lambda: any(map(is_retained, a.registry.cache.endpoints[small].values())))
     await b.registry.save()
     await silence(store, b, a)
     for _ in range(3):
