@@ -14,6 +14,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.network.kvstore.records import KEEPER, PRESENT
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.attach.store import StoreLeases
 from swarmnet.worker.network.kvstore.discovery import StoreDiscovery
@@ -107,6 +108,11 @@ class Host:
             self.presence.wake()
             self.endpoints.wake()
             self.keyring.wake()
+
+
+def is_leased(key: str) -> bool:
+    """Report whether a key ends with its writer's lease."""
+    return key == KEEPER or key.startswith(PRESENT)
 
 
 def new_public_key() -> bytes:

@@ -20,11 +20,11 @@ from typing import Final
 
 from bench.previous_release import install_release
 from tests.e2e.store_releases import MixedHosts, running
+from tests.kv.host import is_leased
 from tests.waiting import eventually
 
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.cli.lab.kernel import has_esp
-from swarmnet.core.network.kvstore.records import is_leased
 
 FOLDER: Final = Path(__file__).with_name("stores")
 HOSTS: Final = ("h1", "h2")

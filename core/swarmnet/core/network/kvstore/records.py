@@ -81,11 +81,6 @@ def network_in(key: str) -> str:
     return key.split("/")[1]
 
 
-def is_leased(key: str) -> bool:
-    """Report whether a key ends with its writer's lease."""
-    return key == KEEPER or key.startswith(PRESENT)
-
-
 def is_command(endpoint: shared.SharedEndpoint) -> bool:
     """Report whether an endpoint belongs to `swarmnet run`. All others are leases."""
     return bool(endpoint.task.spec.image)

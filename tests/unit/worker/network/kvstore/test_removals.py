@@ -4,7 +4,7 @@ import random
 import shutil
 
 import pytest
-from tests.kv.host import create
+from tests.kv.host import create, is_leased
 from tests.unit.worker.network.kvstore import acts
 from tests.unit.worker.network.kvstore.acts import (
     KEY,
@@ -31,7 +31,6 @@ from swarmnet.core.network.kvstore.records import (
     KEYS,
     NAMES,
     NETWORKS,
-    is_leased,
     is_retained,
 )
 from swarmnet.core.network.kvstore.sealing import read_scope
