@@ -80,6 +80,7 @@ class StoreModeMember:
         show_networks: ShowNetworks,
     ) -> None:
         self._show_networks = show_networks
+        self._shown_table: shared.SharedNetworks | None = None
         pair_key = PairKeyFile(config.run_dir, config.state_dir).load()  # before the data path's ledger
         datapath = make_datapath(config)
         self._address, self._store, self.datapath = address, store, datapath
@@ -243,7 +244,9 @@ class StoreModeMember:
         if assignment is None:
             return
         self._exits.watch(assignment.pids)
-        self._show_networks([_attachable(each) for each in self.registry.cache.networks.networks])
+        if (table := self.registry.cache.networks) is not self._shown_table:
+            self._shown_table = table
+            self._show_networks([_attachable(each) for each in table.networks])
         self.attacher.assign(assignment.grants)
         self._agent.assign((assignment.network, TaskAssignment(assignment.commands)))
         self.attachments.assigned(set(assignment.commands), set())

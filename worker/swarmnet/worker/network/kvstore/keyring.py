@@ -158,8 +158,7 @@ class Keyring:
         return min(waits)
 
     async def _switch_on_authentication(self) -> None:
-        cache = self._registry.cache
-        if not (cache.authenticates or cache.damaged or cache.hosts_without_tags()):
+        if self._registry.cache.can_switch():
             await self._registry.change_networks(
                 lambda stored: with_authentication(stored, make_id(os.urandom(16)))
             )

@@ -49,7 +49,7 @@ class Repair:
     def _due(self) -> list[str]:
         """Return the keys for this host to repair. The table is last: nothing is allocated before it."""
         cache = self._registry.cache
-        if not cache.damaged or cache.is_locked_out() or self._registry.refusal is not None:
+        if not cache.damaged or not self._registry.is_writable():
             return []
         if NETWORKS in cache.damaged:
             return [*sorted(cache.damaged - {NETWORKS}), NETWORKS]
