@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,8 @@ from swarmnet.host.registry import settings
 from swarmnet.worker.orchestrator.images.oci import this_architecture
 
 Descriptor = dict[str, Any]
+
+_PORTS = count(5017)
 
 
 class Storage:
@@ -127,6 +130,11 @@ def serving(
             yield bound
         finally:
             process.kill()
+
+
+def address_in_shared_lab() -> str:
+    """Return a loopback address that no earlier test has used, because its registries may still run."""
+    return f"127.0.0.1:{next(_PORTS)}"
 
 
 def use_lab_mirror(monkeypatch: pytest.MonkeyPatch) -> str:

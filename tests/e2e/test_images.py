@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.registries import Storage, busybox, digest_of, password_auth, serving
+from tests.registries import Storage, address_in_shared_lab, busybox, digest_of, password_auth, serving
 from tests.unit.image_layouts import file, packed
 from tests.waiting import eventually
 
@@ -55,7 +55,7 @@ def test_image_is_loaded_on_all_nodes_run_and_removed(swarm: Swarm, tmp_path: Pa
 def test_tasks_pull_the_digest_that_the_tag_had_at_creation(
     swarm: Swarm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    address, storage = "127.0.0.1:5017", Storage(tmp_path, "app")
+    address, storage = address_in_shared_lab(), Storage(tmp_path, "app")
     login = {"auths": {address: {"auth": b64encode(b"me:correct horse").decode()}}}
     (tmp_path / "config.json").write_text(json.dumps(login))
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
@@ -88,7 +88,7 @@ def test_tasks_pull_the_digest_that_the_tag_had_at_creation(
 def test_task_keeps_serving_while_its_successor_cannot_start(
     swarm: Swarm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    address, storage = "127.0.0.1:5018", Storage(tmp_path, "app")
+    address, storage = address_in_shared_lab(), Storage(tmp_path, "app")
     login = {"auths": {address: {"auth": b64encode(b"me:correct horse").decode()}}}
     (tmp_path / "config.json").write_text(json.dumps(login))
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))

@@ -13,11 +13,11 @@ from tests.waiting import eventually
 
 
 def test_run_pulls_and_then_falls_back_to_its_copy(swarm: Swarm, tmp_path: Path) -> None:
-    address, storage = "127.0.0.1:5018", Storage(tmp_path, "app")
+    storage = Storage(tmp_path, "app")
     storage.tag("latest", storage.image(packed(busybox())))
     swarm.ask("network create --attachable pulling")
-    run = f"swarmnet run --network pulling --add-host gw.test:host-gateway {address}/app busybox".split()
-    with serving(tmp_path, address, partial(swarm.lab.popen, "w1")):  # out of the managers' reach
+    with serving(tmp_path, popen=partial(swarm.lab.popen, "w1")) as address:  # out of the managers' reach
+        run = f"swarmnet run --network pulling --add-host gw.test:host-gateway {address}/app busybox".split()
         routes = swarm.lab.run("w1", [*run, "ip", "route"]).stdout
     gateway = routes.partition("default via ")[2].split()[0]
     shutil.rmtree(tmp_path / "docker")  # the registry runs until the lab ends
