@@ -12,7 +12,7 @@ from tests.kernel.hosts import PLAIN_PORT, TASK_PORT, Lab, desired, task_id, tas
 
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.quotas import nat_port_quota
-from swarmnet.worker.network.netlink import conntrack
+from swarmnet.worker.network.netlink import conntrack_settings
 from swarmnet.worker.network.netlink.rtnetlink import SOURCE_PORTS
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -53,7 +53,7 @@ def test_egress_flows_cannot_fill_the_conntrack_table(
 ) -> None:
     """The task's quota is about 500 flows here. The control has the default quota."""
     if bounded:
-        monkeypatch.setattr(conntrack, "table_size", lambda: 4 * 500)
+        monkeypatch.setattr(conntrack_settings, "table_size", lambda: 4 * 500)
     lab = Lab(tmp_path)
     try:
         host, outside = lab.host("w1"), lab.bare("x")

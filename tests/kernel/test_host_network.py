@@ -18,7 +18,7 @@ from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.firewall import quotas
 from swarmnet.worker.network.firewall import firewall
-from swarmnet.worker.network.netlink import conntrack
+from swarmnet.worker.network.netlink import conntrack_settings
 
 _TRACKED = Path("/proc/thread-self/net/nf_conntrack")
 _BACKENDS = pytest.mark.parametrize("backend", ["nftables", "iptables", "iptables-legacy"])
@@ -140,7 +140,7 @@ def test_closing_an_expired_connection_shows_no_private_address(lab: Lab) -> Non
 
 def test_udp_timeouts_shrink_as_a_quota_fills(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """The quota is 16,128 flows. Flows are counted by sampling, so the bounds are wide."""
-    monkeypatch.setattr(conntrack, "table_size", lambda: 1 << 20)
+    monkeypatch.setattr(conntrack_settings, "table_size", lambda: 1 << 20)
     host, outside = lab.host("w1"), lab.bare("x")
     host.apply(with_egress(host))
     with outside.underlay_socket(8125):

@@ -23,7 +23,7 @@ from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, Virtual
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.quotas import TIMEOUT_TABLE, conntrack_quota
-from swarmnet.worker.network.netlink import conntrack
+from swarmnet.worker.network.netlink import conntrack_settings
 
 __all__ = ["hosts"]
 
@@ -168,7 +168,7 @@ def test_one_port_cannot_fill_the_table_with_long_lived_flows(
 ) -> None:
     """Each client starts a new flow, as DNS clients do."""
     one, two, outside = hosts
-    monkeypatch.setattr(conntrack, "table_size", lambda: 1600)
+    monkeypatch.setattr(conntrack_settings, "table_size", lambda: 1600)
     monkeypatch.setattr(quotas, "conntrack_quota", lambda subnets, _: conntrack_quota(subnets, 65536))
     ports = PORT, PORT + 1
     one.apply(publishing(one, two, *(HostPort("udp", port, TASK_PORT) for port in ports)))

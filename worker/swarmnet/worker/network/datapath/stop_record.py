@@ -21,7 +21,7 @@ from swarmnet.core.network.datapath.layout import Layout
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall import tables, xtables
 from swarmnet.worker.network.nat import dns_redirect, return_path
-from swarmnet.worker.network.netlink import conntrack
+from swarmnet.worker.network.netlink import conntrack_settings
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.overlay.neighbours import limit_settings
@@ -70,12 +70,12 @@ def _read_namespace(*, is_sandbox: bool) -> list[object]:
             *_rules(b""),
             *return_path.read_installed(netlink),
             *_sysctls(*_SANDBOX_SYSCTLS, *filters),
-            [each.found for each in conntrack.timeout_settings()],
+            [each.found for each in conntrack_settings.timeout_settings()],
         ]
 
 
 def _sysctls(*names: str) -> list[object]:
-    return [(name, conntrack.read_sysctl(name, 0)) for name in names]
+    return [(name, conntrack_settings.read_sysctl(name, 0)) for name in names]
 
 
 def _rules(tag: bytes) -> list[object]:

@@ -23,7 +23,7 @@ from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.nat import reply_routes
 from swarmnet.worker.network.nat.open_containers import OpenContainers
-from swarmnet.worker.network.netlink import conntrack
+from swarmnet.worker.network.netlink import conntrack_settings
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.netlink.routes import list_destinations
@@ -115,7 +115,7 @@ class EgressGateway:
         if self._bridge and isinstance(self.isolation, firewall.Nftables):  # also retries after a failure
             await self._limit_fragments(self._bridge)
         if self.subnets and (
-            await self._route_replies(self.subnets) or self._tcp != conntrack.tcp_timeouts()
+            await self._route_replies(self.subnets) or self._tcp != conntrack_settings.tcp_timeouts()
         ):
             await self._install_quotas(self.subnets)
 
@@ -207,7 +207,7 @@ class EgressGateway:
         )
 
     async def _install_quotas(self, subnets: Sequence[str]) -> None:
-        size, self._tcp = conntrack.table_size(), conntrack.tcp_timeouts()
+        size, self._tcp = conntrack_settings.table_size(), conntrack_settings.tcp_timeouts()
         flows = with_reply_marks(quotas.conntrack_quota(subnets, size), self._reply_marks)
         for rules, risk in self._quota_rules(flows, size):
             try:
@@ -241,7 +241,7 @@ def _bridge_index() -> int:
 
 
 def _reassembly_limits() -> dict[int, quotas.Reassembly]:
-    read, ipv6 = conntrack.read_sysctl, "netfilter/nf_conntrack_frag6"
+    read, ipv6 = conntrack_settings.read_sysctl, "netfilter/nf_conntrack_frag6"
     return {
         4: quotas.Reassembly(read("ipv4/ipfrag_high_thresh", 4 << 20), read("ipv4/ipfrag_time", 30)),
         6: quotas.Reassembly(read(f"{ipv6}_high_thresh", 4 << 20), read(f"{ipv6}_timeout", 60)),

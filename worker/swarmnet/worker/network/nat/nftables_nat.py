@@ -27,7 +27,7 @@ from swarmnet.core.network.firewall.balancer import (
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.firewall.quotas import sandbox_udp_timeouts
 from swarmnet.worker.network.firewall.namespace_tables import LiveTable, Ruleset
-from swarmnet.worker.network.netlink import conntrack, nft_sets
+from swarmnet.worker.network.netlink import conntrack_settings, nft_sets
 from swarmnet.worker.network.netlink.netlink import (
     Message,
     NetlinkError,
@@ -66,7 +66,7 @@ class NftablesNat:
         self._ruleset, self._restore = ruleset, restore
         self._balancer: Balancer | None = None
         self._capacities: dict[BackendMap, int] = {}
-        self._udp_timeouts = sandbox_udp_timeouts(conntrack.table_size())
+        self._udp_timeouts = sandbox_udp_timeouts(conntrack_settings.table_size())
         self._uses_zones = True
 
     def install(self, balancer: Balancer, everything: Change) -> None:

@@ -36,7 +36,7 @@ from swarmnet.core.network.enforcement.egress import (
 from swarmnet.core.network.enforcement.resolved_names import Pair
 from swarmnet.core.network.policy import Mode
 from swarmnet.worker.network.firewall.namespace_tables import LiveTable, NamespaceTables, Ruleset
-from swarmnet.worker.network.netlink import conntrack
+from swarmnet.worker.network.netlink import conntrack_settings
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, address_text
 from swarmnet.worker.network.netlink.nft_sets import INET, NftSet
@@ -254,7 +254,7 @@ class EgressEnforcer:
         try:
             _replace(ruleset, old if task.link_index else None, table)
             with ruleset.entered():
-                conntrack.set_timeouts()
+                conntrack_settings.set_timeouts()
             task.link_index = self._link_index(task)
             is_inherited = old is not None and ruleset.error_of(_KIND) is None
             ruleset.own(declared)
