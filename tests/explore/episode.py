@@ -23,6 +23,7 @@ from tests.explore.driver import connections, hosts, outside, releases
 from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Failure, Stuck
 from tests.explore.driver.focus import Focus
+from tests.explore.driver.load import Load
 from tests.explore.driver.observer import Observer
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Traffic
@@ -135,6 +136,7 @@ class Episode:
             self.evidence.read_events()
         if plan.setup.esp:
             self.evidence.wire.capture()
+        self._load = Load(swarm)
         self.failures: list[Failure] = []
         self.performed: list[str] = []
         self._begin_round()
@@ -184,6 +186,7 @@ class Episode:
         self.evidence.steps.append(Step(began, time.monotonic(), model, line))
 
     def _begin_round(self) -> None:
+        self.evidence.counts.update(self._load.renew())
         self._first_step = len(self.evidence.steps)
         self._alive = frozenset(each.task for each in self.swarm.journal.alive())
         self._advance(plans.after(self.swarm.model, plans.CHECK), time.monotonic())
@@ -268,6 +271,7 @@ class Episode:
         for line in (*lines, *(f"network rm {each}" for each in model.networks)):
             self._perform(line)
         self.swarm.settle()
+        self.evidence.counts.update(self._load.stop())
         for volume in self.swarm.command("volume", "ls", "--format=--node={{.Node}} {{.Name}}").splitlines():
             self.swarm.command("volume", "rm", *volume.split())
         if model.ingress:

@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from random import Random
 from typing import Final, Self
 
 from tests.explore import drills, restart_drills, sick_drills, volume_drills, workload
@@ -61,6 +62,8 @@ _NOVELTY: Final = 3
 """The factor for the weight of an action that the plan has not used yet."""
 _HALVING_S: Final = 10
 """The time that an action must cost a plan for its weight to halve."""
+_BUSY_ENTRIES: Final = (0, 5000, 10_000, 10_000, 30_000)
+"""With the last, a lab has about 200,000 entries in the kernel's one hash table."""
 _DISPLACING: Final = (
     *volume_drills.DRILLS,
     volume_drills.move_without_copies,
@@ -144,6 +147,12 @@ def after(model: Model, line: str) -> Model:
     if not line.startswith(cluster.Restore.verb):  # a backup brings its own assignments
         require_free(before, model)
     return model
+
+
+def draw_busy(seed: int, setup: Setup) -> int:
+    """Return a seed's `Setup.busy`. It has dice of its own, so that it combines with any other setting."""
+    entries = Random(f"{seed} busy").choice(_BUSY_ENTRIES)
+    return entries // 10 if setup.emulated or setup.qemu else entries
 
 
 def draw(seed: int, setup: Setup, rounds: int, opening: Sequence[str] = ()) -> Plan:

@@ -7,7 +7,7 @@
 
 Each seed is an episode in a new lab. Odd seeds have one manager with its own worker, even seeds have three.
 Every third has ESP, in user-mode-linux if necessary, and every third of those a worker behind a home router.
-README.md in this directory says how to read a failure.
+Four in five have busy hosts. README.md in this directory says how to read a failure.
 """
 
 from __future__ import annotations
@@ -159,6 +159,7 @@ def _plans(arguments: argparse.Namespace) -> Iterator[tuple[str, Plan]]:
         setup = replace(setup, previous=seed % 11 == 0 and not (setup.engine or setup.unable or setup.router))
         is_plain = not (setup.emulated or setup.qemu or setup.engine or setup.previous)
         setup = replace(setup, disks=is_plain and has_disks())
+        setup = replace(setup, busy=plans.draw_busy(seed, setup))
         is_short = setup.esp and setup.slowness > 1 and arguments.esp == "some"  # it would take all the time
         yield str(seed), plans.draw(seed, setup, arguments.rounds // 4 + 1 if is_short else arguments.rounds)
 

@@ -75,6 +75,13 @@ def test_seeds_use_every_action_whatever_the_weights(monkeypatch):
     assert unused == set()
 
 
+def test_most_seeds_of_every_kind_have_busy_hosts():
+    for step in (1, 2, 3, 7, 11):  # the periods of the other settings
+        sizes = [plans.draw_busy(seed, Setup()) for seed in range(0, 300 * step, step)]
+        assert 0.1 < sizes.count(0) / len(sizes) < 0.3
+        assert max(sizes) >= 30_000
+
+
 def test_a_seed_has_one_plan_which_survives_as_text():
     plan = plans.draw(0, Setup(esp=True), 12)
     assert Plan.parse(str(plan).replace("\n", "  # a remark\r\n")) == plan == plans.draw(0, plan.setup, 12)

@@ -74,6 +74,7 @@ COUNTED = {
     "loss": ["lossy links named", "conditions judged"],
 }
 """What each plan must have judged. pytest-xdist deals them in pairs, so a short one follows a long one."""
+BUSY = ["busy namespaces", *(f"busy {each} answered" for each in ("connections", "lookups", "UDP flows"))]
 
 
 def patient(setup):
@@ -89,4 +90,5 @@ def test_actions_and_faults_break_no_invariant(tmp_path, name):
     assert not outcome.failures, f"replay with: make explore REPLAY={tmp_path}/plan.txt"
     assert outcome.counts["rounds"] == plan.lines.count(plans.CHECK)
     assert [each for each in ("open connections", *COUNTED.get(name, ())) if not outcome.counts[each]] == []
+    assert [each for each in BUSY if bool(outcome.counts[each]) != bool(plan.setup.busy)] == []
     assert (outcome.counts["ESP packets"] > 0) == plan.setup.esp

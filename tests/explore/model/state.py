@@ -76,6 +76,8 @@ class Setup:
     """True if all daemons begin on the previous release."""
     disks: bool = False
     """True if each host keeps its state on a disk of the lab, which can fail."""
+    busy: int = 0
+    """The conntrack entries of each worker's host. If it has any, its sandboxes do too, and make requests."""
 
     @property
     def behind_router(self) -> str:
