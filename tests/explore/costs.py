@@ -11,7 +11,7 @@ _SECONDS: Final = {
     5: ("node rejoin", "own dns", "service break", "service stall", "task sicken"),
     6: ("service crowd", "stack rename", "swarm unlock", "volume choose"),
     7: ("check", "root rotate", "node demote", "trial clients", "task fail"),
-    10: ("connections drain", "disk named", "node maintain"),
+    10: ("connections drain", "connections inherit", "disk named", "node maintain"),
     12: ("first packet", "node drain", "service evict", "service roll", "block esp", "service forward"),
     15: ("service strand", "shutdown watched", "silent", "trial pacing", "trial placement"),
     20: ("volume lose", "block", "node promote", "swarm restore", "renumber"),

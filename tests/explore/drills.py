@@ -97,7 +97,7 @@ def hand_over(dice: Dice, model: Model) -> Iterator[str]:
     others = dice.pick([model.setup.manager_hosts, [each for each in model.setup.hosts if each != host]])
     cut = f"partition {host} {','.join(others)} both"
     yield dice.pick([cut, cut, f"pause {host} worker", f"kill {host} worker"])
-    yield from (f"silent {host}", "wait 4", "check")
+    yield from (f"connections inherit {name} {host}", f"silent {host}", "check")
     yield f"{dice.pick(['power-off', 'shutdown'])} {dice.pick(model.setup.remote_workers)}"
     yield f"service update {name} {dice.pick(['--force', '--replicas=0'])}"
     yield from (f"address contest {name}", f"service rollback {name}")

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.explore, pytest.mark.timeout(1800)]
 PLANS = {each.stem: each for each in Path(__file__).with_name("plans").glob("*.txt")}
 COUNTED = {
     "router": ["first packets", "plaintext senders reported", "dead paths judged"],
-    "hosts": ["faults", "answers after a fixed address moved"],
+    "hosts": ["faults", "answers after a fixed address moved", "connections kept by heirs"],
     "fallback": ["requests answered in UDP", "requests answered in returns to ESP", "dead paths judged"],
     "engine": ["faults", "address conflicts refused", "forwarded connections", "client trials"],
     "encryption": ["encryptions"],

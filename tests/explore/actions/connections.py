@@ -38,11 +38,9 @@ class JudgeConnections(Action):
     verb, is_fault = "connections judge", True
 
     def expect(self, model: Model) -> None:
-        changes = model.changes
-        AwaitSilence().expect(model, changes.held)
-        require(not (changes.edited or changes.lost_tasks or changes.shutdowns or changes.drained))
-        require(not changes.evicted and changes.replaced.isdisjoint(SERVICES))
-        changes.held = ""
+        AwaitSilence().expect(model, model.changes.held)
+        _require_steady_tasks(model)
+        model.changes.held = ""
 
     def perform(self, swarm: Swarm) -> dict[str, int]:
         from tests.explore.driver import connections
@@ -68,3 +66,38 @@ class DrainConnections(Action):
         from tests.explore.driver import connections
 
         return {"connections kept by draining tasks": connections.drain(swarm, name)}
+
+
+class InheritConnections(Action):
+    """`connections inherit NAME [HOST]` connects to the next task on a fixed address, and loses nothing.
+
+    The task is replaced by an update, or with HOST by the preceding fault that silences that host.
+    """
+
+    verb, weight = "connections inherit", 3
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        yield f"{self.verb} {dice.pick(model.holders().values())}"
+
+    def expect(self, model: Model, name: str, host: str = "") -> None:
+        require(name in model.holders().values() and model.services[name].replicas == 1)
+        if host:
+            AwaitSilence().expect(model, host)
+            _require_steady_tasks(model)
+            require(name in model.replaceable(host))
+        else:
+            require_calm(model)
+            require(not model.changes.faults)
+            UpdateService().expect(model, name, "--force")
+
+    def perform(self, swarm: Swarm, name: str, host: str = "") -> dict[str, int]:
+        from tests.explore.driver import heirs
+
+        kept = heirs.after_loss(swarm, name, host) if host else heirs.after_update(swarm, name)
+        return {"connections kept by heirs": kept}
+
+
+def _require_steady_tasks(model: Model) -> None:
+    changes = model.changes
+    require(not (changes.edited or changes.lost_tasks or changes.shutdowns or changes.drained))
+    require(not changes.evicted and changes.replaced.isdisjoint(SERVICES))

@@ -2,10 +2,12 @@
 
 It answers each TCP segment or UDP datagram with its ID, its port, the client's address and the request.
 The datagram `crash` ends it, and `hang` makes a task write to a file that the journal has sent.
+`greet` makes it write to all of its TCP clients.
 Tasks get this text as an argument, since they cannot see the repository.
 A task reports its phases to phases.py. After its stop signal it serves for a moment, and says so in replies.
 """
 
+import contextlib
 import os
 import select
 import signal
@@ -52,6 +54,9 @@ def serve(sock):
         request, peer = sock.recvfrom(9999)
         if request == b"crash":
             sys.exit(1)
+        for client in clients if request == b"greet" else ():
+            with contextlib.suppress(OSError):
+                client.send(b"hello")
         if request == b"hang":
             os.pwrite(socket.recv_fds(journal, 1, 1)[1][0], b".", 0)  # noqa: F821  from recorder.py
         sock.sendto(reply(sock, peer, request), peer)
