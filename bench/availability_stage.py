@@ -38,7 +38,7 @@ _FOLDER: Final = Path("/run/availability")
 _SWITCH: Final = _FOLDER / "on"
 _POOL_SWITCH: Final = _FOLDER / "on.pool"
 _APP: Final = ("/usr/bin/python3", "-IS", "-c", Path(availability_app.__file__).read_text())
-_LISTENS: Final = f"grep -q ':{8000:04X} 00000000:0000' /proc/net/tcp"
+LISTENS: Final = f"grep -q ':{8000:04X} 00000000:0000' /proc/net/tcp"
 _TIMEOUT_S: Final = 180.0
 _AFTERMATH_S: Final = 2.0
 _WARM_REQUESTS: Final = 20
@@ -158,7 +158,7 @@ class Stage:
         hosts: Sequence[str],
         options: str,
         *,
-        check: str = _LISTENS,
+        check: str = LISTENS,
         pools: bool = False,
         image: str = "host",
     ) -> Iterator[None]:

@@ -16,6 +16,7 @@ FIGURES: Final = {
     "availability": 65,
     "balancer": 3,
     "baseline": 2,
+    "busy": 11,
     "cli": 7,
     "cluster": 10,
     "cni": 4,
@@ -31,7 +32,7 @@ FIGURES: Final = {
     "lanes": 4,
     "logs": 6,
     "loops": 6,
-    "overlays": 8,
+    "overlays": 10,
     "policy": 10,
     "port_forward": 4,
     "probes": 2,
@@ -44,6 +45,7 @@ PUBLIC_NAMES: Final = {"docker_api": "docker-api", "idle_connections": "stranger
 """The `bench` field of the output, where it differs from the module's name."""
 MARKS: Final = {
     "availability": pytest.mark.timeout(900),
+    "busy": pytest.mark.timeout(900),
     "datapath": pytest.mark.kernel,
     "docker": pytest.mark.timeout(1200),
     "lanes": pytest.mark.timeout(1200),
@@ -69,6 +71,7 @@ def test_smoke_run_prints_all_figures_and_judges_none(name: str) -> None:
 def test_every_benchmark_has_a_smoke_run() -> None:
     """A module in bench/ is a benchmark unless it is named after one, as `raft_load` is after `raft`."""
     modules = {path.stem: path.read_text() for path in (ROOT / "bench").glob("*.py")}
+    modules |= {path.parent.name: path.read_text() for path in (ROOT / "bench").glob("*/__main__.py")}
     del modules["report"], modules["previous_release"], modules["simulated_worker"]
     parts = tuple(f"{name}_" for name in FIGURES)
     benchmarks = {
