@@ -1,10 +1,12 @@
 """Benchmark of availability: the requests that an application loses during maintenance and faults.
 
     python -m bench.availability [--only EVENT]... [--managers 1|3] [--network plain|encrypted]
+                                 [--hosts idle|busy]
 
     upgrade     each daemon in turn is replaced by this release's, as under systemd
     restart     each daemon in turn restarts, as under systemd
     drain       a node with both stop-first replicas is drained, and one with the only start-first replica
+    rollout     two replicas get a rolling update in the default order
     pull        the only replica is updated, stop-first, to a 300 MB image that its node lacks, and has
     reboot      a host with one of two replicas reboots without a drain: a worker's, and the leader's
     isolation   the worker of a pinned task loses the managers
@@ -22,12 +24,17 @@ and is then upgraded. The others share a second lab, with small disks and only t
     leader      the disk of the leader of three stalls
     loss        a worker loses 30% of its packets
 
-out/bench-availability/SWARM and SWARM-sick have the logs, and events.txt there lists each failed request.
+A third lab repeats `restart`, `drain`, `rollout` and `reboot` on busy hosts, with the same targets. Busy labs
+run last and one at a time, because all labs on one kernel share its conntrack hash table.
+
+out/bench-availability/SWARM, SWARM-sick and SWARM-busy have the logs. events.txt there lists each failed
+request.
 A smoke run has one plain swarm and no previous release.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import math
 import os
@@ -35,11 +42,12 @@ import shutil
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from bench.availability_app import INTERVAL_S, STARTUP_S
 from bench.availability_events import EVENTS, IMAGE_LACKED, IMAGE_PRESENT
@@ -48,8 +56,11 @@ from bench.availability_stage import POOLS, Request, count_failures, host_names
 from bench.previous_release import ROOT, install_release, is_compiled
 from bench.report import Report, Target, new_parser, parse, reporting
 
+Hosts = Literal["idle", "sick", "busy"]
+
 _CURRENT: Final = Path(sys.executable).parent
 _COMPARED: Final = ("restart", "power")
+_BUSY_EVENTS: Final = ("restart", "drain", "rollout", "reboot")
 _DETECTION_S: Final = 10
 _RECOVERY_S: Final = 5 + 5 + STARTUP_S + 1
 """The default restart delay, the worker's allowance, the server's start and its next health check."""
@@ -110,14 +121,23 @@ _MEASURES: Final = dict.fromkeys(EVENTS, _LOSSLESS) | {
 class Setup:
     network: str
     managers: int
-    is_sick: bool
+    hosts: Hosts
+
+    @property
+    def is_sick(self) -> bool:
+        return self.hosts == "sick"
+
+    @property
+    def is_busy(self) -> bool:
+        return self.hosts == "busy"
 
     def __str__(self) -> str:
-        return f"{self.network}, {self.managers} manager{'s' * (self.managers > 1)}"
+        return f"{self.network}, {self.managers} manager{'s' * (self.managers > 1)}{', busy' * self.is_busy}"
 
     @property
     def folder(self) -> Path:
-        return ROOT / "out/bench-availability" / f"{self.network}-{self.managers}{'-sick' * self.is_sick}"
+        name = f"{self.network}-{self.managers}-{self.hosts}".removesuffix("-idle")
+        return ROOT / "out/bench-availability" / name
 
     @property
     def results(self) -> Path:
@@ -146,7 +166,7 @@ def run_lab(setup: Setup, steps: Sequence[str], *, smoke: bool) -> int:
     command += [f"--logs={setup.folder}", "--kernel", "host" if setup.network == "plain" else "auto", "--"]
     module = "bench.availability_sick" if setup.is_sick else "bench.availability_events"
     command += [sys.executable, "-m", module, str(setup.results), setup.network]
-    command += ["smoke" if smoke else "full", *steps]
+    command += ["smoke" if smoke else "full", *([] if setup.is_sick else [setup.hosts]), *steps]
     with open(setup.folder / "events.txt", "w") as log:
         return subprocess.call(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -154,7 +174,9 @@ def run_lab(setup: Setup, steps: Sequence[str], *, smoke: bool) -> int:
 def report_figures(report: Report, setup: Setup, beside: str) -> None:
     ours: dict[tuple[str, str, str], list[list[Request]]] = defaultdict(list)
     theirs: dict[tuple[str, str, str], list[list[Request]]] = defaultdict(list)
-    for programs, event, case, window in map(json.loads, setup.results.read_text().splitlines()):
+    entries: dict[str, int] = {}
+    for programs, event, case, window, count in map(json.loads, setup.results.read_text().splitlines()):
+        entries[case] = count
         for client, requests in window.items():
             release = ours if Path(programs) == _CURRENT else theirs
             release[event, case, client].append([Request(*each) for each in requests])
@@ -167,7 +189,8 @@ def report_figures(report: Report, setup: Setup, beside: str) -> None:
                 measure.target,
                 peer=[measure.of(each) for each in theirs[event, case, client]],
                 peer_name=beside,
-                extra={"requests": sum(map(len, runs))},
+                extra={"requests": sum(map(len, runs))}
+                | ({"entries": entries[case]} if setup.is_busy else {}),
             )
         if case == IMAGE_LACKED:
             report.figure(
@@ -186,11 +209,37 @@ def report_sick_figures(report: Report, setup: Setup) -> None:
         report.figure(f"{figure.case} ({setup})", figure.unit, [figure.value], figure.at_most)
 
 
+def plan_labs(arguments: argparse.Namespace) -> dict[Setup, list[str]]:
+    """Return the steps of each selected lab. Install the previous release if one of them needs it."""
+
+    def selected(events: Iterable[str], hosts: str) -> list[str]:
+        wanted = (each for each in events if not arguments.only or each in arguments.only)
+        return list(wanted) if arguments.hosts in (None, hosts) else []
+
+    idle, busy = selected(EVENTS, "idle"), selected(_BUSY_EVENTS, "busy")
+    has_peer = arguments.beside and idle
+    previous = install_release(arguments.beside, compiled=is_compiled()).parent if has_peer else None
+    steps: dict[Hosts, list[str]] = {
+        "idle": idle and plan_steps(idle, previous, idle if arguments.compare_all else _COMPARED),
+        "sick": selected(SICK_EVENTS, "idle"),
+        "busy": busy and plan_steps(busy, None, ()),
+    }
+    return {
+        Setup(network, managers, hosts): steps[hosts]
+        for hosts in steps
+        if steps[hosts]
+        for managers in (3, 1)
+        for network in ("encrypted", "plain")
+        if arguments.managers in (None, managers) and arguments.network in (None, network)
+    }
+
+
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--only", choices=[*EVENTS, *SICK_EVENTS], action="append")
     parser.add_argument("--managers", type=int, choices=(1, 3))
     parser.add_argument("--network", choices=("plain", "encrypted"))
+    parser.add_argument("--hosts", choices=("idle", "busy"), help="only these; sick hosts count as idle")
     parser.add_argument("--beside", default="0.5.0", metavar="RELEASE", help="the peer; empty for none")
     parser.add_argument("--compare-all", action="store_true", help="run all events on the peer too")
     parser.add_argument("--labs", type=int, default=len(os.sched_getaffinity(0)), help="labs at once")
@@ -199,27 +248,19 @@ def main() -> None:
         parser.error("--compare-all and --only upgrade need a release for --beside")
     if arguments.managers == 1 and "leader" in (arguments.only or ()):
         parser.error("--only leader needs --managers 3")
-    events = [each for each in EVENTS if each in (arguments.only or EVENTS)]
-    sick = [each for each in SICK_EVENTS if each in (arguments.only or SICK_EVENTS)]
-    has_peer = arguments.beside and events
-    previous = install_release(arguments.beside, compiled=is_compiled()).parent if has_peer else None
-    steps = plan_steps(events, previous, events if arguments.compare_all else _COMPARED)
-    setups = [
-        Setup(network, managers, is_sick)
-        for is_sick in (False, True)
-        if (sick if is_sick else events)
-        for managers in (3, 1)
-        for network in ("encrypted", "plain")
-        if arguments.managers in (None, managers) and arguments.network in (None, network)
-    ]
+    if not (labs := plan_labs(arguments)):
+        parser.error(f"--hosts busy has only these events: {', '.join(_BUSY_EVENTS)}")
+
+    def run(setup: Setup) -> int:
+        return run_lab(setup, labs[setup], smoke=arguments.smoke)
+
     with (
         reporting("availability", smoke=arguments.smoke) as report,
         ThreadPoolExecutor(arguments.labs) as pool,
     ):
-        statuses = pool.map(
-            lambda setup: run_lab(setup, sick if setup.is_sick else steps, smoke=arguments.smoke), setups
-        )
-        for setup, status in zip(setups, statuses, strict=True):
+        shared, alone = ([each for each in labs if each.is_busy == is_busy] for is_busy in (False, True))
+        statuses = chain(pool.map(run, shared), map(run, alone))
+        for setup, status in zip((*shared, *alone), statuses, strict=True):
             if setup.is_sick:
                 report_sick_figures(report, setup)
             else:

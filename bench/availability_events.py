@@ -1,9 +1,9 @@
 """The events of bench/availability.py, inside one lab.
 
-    python -m bench.availability_events FILE plain|encrypted full|smoke PROGRAMS (PROGRAMS EVENT)...
+    python -m bench.availability_events FILE plain|encrypted full|smoke idle|busy PROGRAMS (PROGRAMS EVENT)...
 
 The swarm starts with the daemons in the first directory PROGRAMS, and only `upgrade` may name a new one.
-Appends the line [PROGRAMS, EVENT, case, window] to FILE for each measurement.
+Appends the line [PROGRAMS, EVENT, case, window, conntrack entries] to FILE for each measurement.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import Final
 
 from bench.availability_app import CRASH
 from bench.availability_stage import WORKERS, Stage, Window, note, wait_until
+from bench.busy.neighbours import Traffic
 from tests.registries import Storage, serving
 from tests.unit.image_layouts import file, link, packed
 
@@ -46,6 +47,9 @@ _USR_LINKS: Final = ("bin", "lib", "lib64")
 IMAGE_LACKED: Final = "stop-first update to a 300 MB image that the node lacks"
 IMAGE_PRESENT: Final = "stop-first update to a 300 MB image that the node has"
 _SPREAD: Final = "--replicas 2 --replicas-max-per-node 1"
+_TRAFFIC: Final = {"plain": Traffic(looks_up=True), "encrypted": Traffic(connections_per_s=60, looks_up=True)}
+"""Encrypted swarms may run in user-mode-linux, where all hosts share one slow CPU."""
+_SMOKE_ENTRIES: Final = 200
 
 
 def drain(stage: Stage) -> Cases:
@@ -63,6 +67,12 @@ def drain(stage: Stage) -> Cases:
 
     yield "drain of both stop-first replicas", measure(2, "stop-first")
     yield "drain of the only start-first replica", measure(1, "start-first")
+
+
+def roll_out(stage: Stage) -> Cases:
+    with stage.serving(["w2"] * 2, "--replicas 2 --constraint node.hostname==w2"), stage.counting() as window:
+        stage.replace_tasks()
+    yield "rolling update of two replicas", window
 
 
 def pull(stage: Stage) -> Cases:
@@ -198,6 +208,7 @@ EVENTS: Final[dict[str, Callable[[Stage], Cases]]] = {
     "upgrade": upgrade,
     "restart": restart,
     "drain": drain,
+    "rollout": roll_out,
     "pull": pull,
     "reboot": reboot,
     "isolation": isolate,
@@ -208,15 +219,17 @@ EVENTS: Final[dict[str, Callable[[Stage], Cases]]] = {
 
 
 def main() -> None:
-    path, network, size, first, *steps = sys.argv[1:]
+    path, network, size, hosts, first, *steps = sys.argv[1:]
     stage = Stage(Lab.load(), Path(first), smoke=size == "smoke")
     stage.build(encrypted=network == "encrypted")
+    if hosts == "busy":
+        stage.make_busy(_TRAFFIC[network].scaled_to(_SMOKE_ENTRIES) if stage.smoke else _TRAFFIC[network])
     with open(path, "a") as results:
         for programs, event in zip(steps[::2], steps[1::2], strict=True):
             note(f"--- {event}, with {programs}")
             stage.programs = Path(programs)
             for case, window in EVENTS[event](stage):
-                print(json.dumps([programs, event, case, window]), file=results, flush=True)
+                print(json.dumps([programs, event, case, window, stage.entries]), file=results, flush=True)
 
 
 if __name__ == "__main__":

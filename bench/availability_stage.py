@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench import availability_app
+from bench.busy.neighbours import PERIOD_S, Neighbours, Traffic, build_programs
 from tests.hitless.swarm import Swarm, eventually
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -42,6 +43,8 @@ LISTENS: Final = f"grep -q ':{8000:04X} 00000000:0000' /proc/net/tcp"
 _TIMEOUT_S: Final = 180.0
 _AFTERMATH_S: Final = 2.0
 _WARM_REQUESTS: Final = 20
+_BUSY_TASKS: Final = {"w1": 60, "w2": 5, "m1": 5}
+"""Most are beside the client, whose worker must withdraw a backend in time."""
 
 
 class Request(NamedTuple):
@@ -115,6 +118,9 @@ class Stage:
             *((host, "worker") for host in WORKERS),
         ]
         self.swarm = Swarm(self.lab)
+        self.entries = 0
+        """The conntrack entries of busy hosts when the last event began."""
+        self._neighbours: Neighbours | None = None
         _FOLDER.mkdir()
         self._clients = {client: RequestLog(_FOLDER / client) for client in CLIENTS}
         self._pools = {
@@ -144,6 +150,16 @@ class Stage:
         )
         wait_until(lambda: self.swarm.running("client"), "the client runs")
         self.lab.popen("outside", [*_APP, "client", "w1", "8080", str(_SWITCH), str(_FOLDER / outside)])
+
+    def make_busy(self, traffic: Traffic) -> None:
+        """Start applications on all workers. They stay, and each later event begins with filled tables."""
+        build_programs(_FOLDER)
+        tasks = dict.fromkeys(WORKERS, 1) if self.smoke else _BUSY_TASKS
+        self._neighbours = Neighbours(self.lab, _FOLDER, tasks, traffic)
+        self._neighbours.deploy(self._swarmnet)
+        note("the busy tasks run")
+        self._neighbours.work(1 if self.smoke else PERIOD_S)
+        note("the hosts are busy")
 
     def start(self, host: str, kind: DaemonKind) -> Daemon:
         """Start a daemon from `programs`. `Lab.start` would run this release's."""
@@ -191,6 +207,9 @@ class Stage:
     @contextmanager
     def counting(self) -> Iterator[Window]:
         """Yield a window, and fill it once all requests of the block and its aftermath have ended."""
+        if self._neighbours:
+            self._neighbours.wait_until_busy()
+            self.entries = self._neighbours.entries()
         window, start_s = Window(), time.monotonic()
         note("the event begins")
         yield window
@@ -206,6 +225,9 @@ class Stage:
         """Update the service's only task, and wait until the clients reach its successor."""
         self._swarmnet(f"service update -q --update-monitor 1s --image {image} web")
         self.wait_for_answers(1)
+
+    def replace_tasks(self) -> None:
+        self._swarmnet("service update -q --update-monitor 1s --force web")
 
     def remove_image(self, image: str) -> None:
         self._swarmnet(f"image rm {image}")

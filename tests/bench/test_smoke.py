@@ -13,7 +13,7 @@ import pytest
 
 ROOT: Final = Path(__file__).parents[2]
 FIGURES: Final = {
-    "availability": 65,
+    "availability": 101,
     "balancer": 3,
     "baseline": 2,
     "busy": 11,
@@ -44,7 +44,7 @@ FIGURES: Final = {
 PUBLIC_NAMES: Final = {"docker_api": "docker-api", "idle_connections": "strangers"}
 """The `bench` field of the output, where it differs from the module's name."""
 MARKS: Final = {
-    "availability": pytest.mark.timeout(900),
+    "availability": pytest.mark.timeout(1200),
     "busy": pytest.mark.timeout(900),
     "datapath": pytest.mark.kernel,
     "docker": pytest.mark.timeout(1200),
