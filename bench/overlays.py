@@ -37,6 +37,7 @@ _CASES: Final = {
     "lanes": "swarmnet, 8 lanes on one CPU",
     "policy": "swarmnet, 1,000 policy rules",
     "networks": "swarmnet, the newest of 100 networks",
+    "tap": "swarmnet, with the packet socket that a plain network adds",
 }
 _LATE: Final = "dropped by the replay window, 64 flows under fq_codel"
 _UNITS: Final = {
@@ -58,6 +59,7 @@ _COMPARISONS: Final = (
     ("lanes", "swarmnet", {}),
     ("networks", "swarmnet", {"bulk": 1.05, "trips": 1.05}),
     ("policy", "swarmnet", {"bulk": 1.05}),
+    ("tap", "swarmnet", {"bulk": 1.03, "trips": 1.03}),
     ("swarmnet-offload", "wireguard", {"bulk": 0.63}),
     ("swarmnet-offload", "docker", {}),
     ("swarmnet-offload", "docker-offload", {}),

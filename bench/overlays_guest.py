@@ -11,12 +11,15 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import structlog
 from bench import overlays_setups as setups
 from bench.overlays_setups import Pair, sh
+
+from swarmnet.worker.network.paths.frame_tap import FrameTap, Wanted
 
 _SMOKE: Final = "smoke" in sys.argv
 _AMOUNTS: Final = (
@@ -112,6 +115,13 @@ def _with_ufw(pair: Pair) -> None:
     setups.swarmnet(pair)
 
 
+def _with_frame_tap(pair: Pair) -> None:
+    """Add the socket that a worker opens once it has a plain network. It sees all of the host's packets."""
+    setups.swarmnet(pair)
+    for host, peer in zip(pair.hosts, ("10.133.0.2", "10.133.0.1"), strict=True):
+        pair.resources.callback(host.here(partial(FrameTap, Wanted(4789, (peer,)))).close)
+
+
 def _without_firewall(pair: Pair) -> None:
     setups.swarmnet(pair)
     pair.both("nft flush ruleset")
@@ -138,6 +148,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
     "lanes": lambda pair: setups.swarmnet(pair, lanes=8),
     "policy": lambda pair: setups.swarmnet(pair, rules=10 if _SMOKE else 1000),
     "networks": lambda pair: setups.swarmnet(pair, networks=2 if _SMOKE else 100),
+    "tap": _with_frame_tap,
     # These come last, because the module that they load stays.
     "swarmnet-offload": setups.swarmnet,
     "udp-offload": lambda pair: setups.swarmnet(pair, encap=True),

@@ -7,7 +7,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -35,6 +35,7 @@ class Pair:
         self.hosts = lab.bare("host1"), lab.bare("host2")
         self.namespaces = {"host": [lab.namespaces.path(each.name) for each in self.hosts]}
         self.target = ""
+        self.resources = ExitStack()
 
     def add_namespaces(self, kind: str) -> None:
         for number in (1, 2):
@@ -56,7 +57,8 @@ def wired_hosts(*, offload: bool) -> Iterator[Pair]:
         pair.both("""ip link del eth0; nsenter -n -t 1 ip link set nic$I netns $host name eth0
             ip address add 10.133.0.$I/24 dev eth0; ip link set eth0 up; sysctl -q net.ipv4.ip_forward=1""")
         time.sleep(_LINK_UP_S)
-        yield pair
+        with pair.resources:
+            yield pair
         pair.both("ip link set eth0 netns 1 name nic$I")
 
 
