@@ -119,6 +119,7 @@ class FakeEngine:
         follow, tail = request.query["follow"] == "1", request.query["tail"]
         seconds, _, fraction = request.query["since"].partition(".")
         since = int(seconds) * 10**9 + int(fraction)
+        until = int(request.query.get("until", "").replace(".", "") or 1 << 64)
         self.histories += tail == "all"
         response = web.StreamResponse()
         await response.prepare(request)
@@ -129,7 +130,7 @@ class FakeEngine:
             while True:
                 self.written.clear()
                 for when, line in islice(self.lines, at, None):
-                    if when >= since:
+                    if since <= when <= until:
                         await self._send(response, line)
                 at = len(self.lines)
                 if not follow or not self.container["State"]["Running"]:

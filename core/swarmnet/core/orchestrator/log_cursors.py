@@ -12,7 +12,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.tasks import is_ended
 
 FOLLOW_PAUSE_S: Final = 0.25
-"""The pause after a round with no new lines, when following."""
+"""The pause after a round that caught up with every log, when following."""
 
 
 def sort_by_time(piece: control.ServiceLogsPiece) -> control.ServiceLogsPiece:
@@ -25,9 +25,12 @@ class LogCursors:
 
     def __init__(self, request: control.ServiceLogsRequest, *, ends_are_final: bool = True) -> None:
         self._ends_are_final = ends_are_final
+        self._follow = request.follow
         self._since = request.since
         self._tail = request.tail if request.HasField("tail") else -1
         self._next: dict[str, dispatcher.LogPosition] = {}
+        self._wanted: set[str] | None = None
+        """The tasks to read. Without `follow`, they are those of the first round."""
         self._exhausted: set[str] = set()
         self._ended: set[str] = set()
         self._unresponsive: set[str] = set()
@@ -39,10 +42,13 @@ class LogCursors:
         """Start a round: return the log query for each node, keyed by node ID."""
         self.more = False
         self._ended = {task.meta.id for task in tasks if self._ends_are_final and is_ended(task)}
+        assigned = [task for task in tasks if task.node_id and task.state >= types.TASK_STATE_ASSIGNED]
+        if self._follow or self._wanted is None:
+            self._wanted = {task.meta.id for task in assigned}
         queries: dict[str, dispatcher.Question] = defaultdict(dispatcher.Question)
-        for task in tasks:
+        for task in assigned:
             id_ = task.meta.id
-            if task.node_id and task.state >= types.TASK_STATE_ASSIGNED and id_ not in self._exhausted:
+            if id_ in self._wanted and id_ not in self._exhausted:
                 first = dispatcher.LogPosition(task_id=id_, tail=self._tail)
                 logs = queries[task.node_id].logs
                 logs.tasks.append(self._next.get(id_, first))
@@ -67,6 +73,6 @@ class LogCursors:
             before = self._next.get(position.task_id)
             unchanged = before is not None and before.position == position.position
             is_read = unchanged and not answer.logs.more and position.task_id not in answer.logs.errors
-            if position.task_id in self._ended and is_read:
+            if (position.task_id in self._ended and is_read) or (position.caught_up and not self._follow):
                 self._exhausted.add(position.task_id)
             self._next[position.task_id] = position

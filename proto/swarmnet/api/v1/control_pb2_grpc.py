@@ -832,7 +832,8 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ServiceLogs(self, request, context):
-        """Streams the task logs that the nodes still have. With `follow`, continues with new output.
+        """Streams the task logs that the nodes still have, each up to the end that it had when its node was first
+        asked. With `follow`, continues with new output.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

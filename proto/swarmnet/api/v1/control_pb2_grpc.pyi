@@ -230,7 +230,9 @@ class ControlStub:
     spec, or if an object or port in that spec has been removed or taken.
     """
     ServiceLogs: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsPiece]
-    """Streams the task logs that the nodes still have. With `follow`, continues with new output."""
+    """Streams the task logs that the nodes still have, each up to the end that it had when its node was first
+    asked. With `follow`, continues with new output.
+    """
     ScaleService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ScaleServiceRequest, _control_pb2.ServiceView]
     """Changes only a service's replica count. Fails with INVALID_ARGUMENT for a global service."""
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]
@@ -549,7 +551,9 @@ class ControlAsyncStub(ControlStub):
     spec, or if an object or port in that spec has been removed or taken.
     """
     ServiceLogs: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsPiece]  # type: ignore[assignment]
-    """Streams the task logs that the nodes still have. With `follow`, continues with new output."""
+    """Streams the task logs that the nodes still have, each up to the end that it had when its node was first
+    asked. With `follow`, continues with new output.
+    """
     ScaleService: _aio.UnaryUnaryMultiCallable[_control_pb2.ScaleServiceRequest, _control_pb2.ServiceView]  # type: ignore[assignment]
     """Changes only a service's replica count. Fails with INVALID_ARGUMENT for a global service."""
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
@@ -1141,7 +1145,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ServiceLogsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ServiceLogsPiece], _abc.AsyncIterator[_control_pb2.ServiceLogsPiece]]:
-        """Streams the task logs that the nodes still have. With `follow`, continues with new output."""
+        """Streams the task logs that the nodes still have, each up to the end that it had when its node was first
+        asked. With `follow`, continues with new output.
+        """
 
     @_abc_1.abstractmethod
     def ScaleService(

@@ -1231,21 +1231,31 @@ class LogPosition(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     TAIL_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    CAUGHT_UP_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     position: _builtins.int
     """offset of the next byte; output that is no longer kept is skipped"""
     tail: _builtins.int
     """at position 0, return only this many last lines; -1 = all"""
+    end: _builtins.int
+    """Where the log ended when the reader began to catch up. Nothing later is returned until it has. The worker
+    sets this, and 0 in a question means the current end. Since 0.8.0
+    """
+    caught_up: _builtins.bool
+    """in an answer: the reader has reached that end. Since 0.8.0"""
     def __init__(
         self,
         *,
         task_id: _builtins.str = ...,
         position: _builtins.int = ...,
         tail: _builtins.int = ...,
+        end: _builtins.int = ...,
+        caught_up: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "tail", b"tail", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "end", b"end", "position", b"position", "tail", b"tail", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1280,7 +1290,7 @@ class LogAnswer(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
-    """more output is available now"""
+    """a reader has not caught up, and can continue now"""
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LogLine]:
         """in order for each task, at most 1 MiB"""

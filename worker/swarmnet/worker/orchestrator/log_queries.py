@@ -29,24 +29,45 @@ def read_logs(
     left = _MAX_BYTES
     for number, requested in enumerate(question.tasks):
         folder = folder_of(requested.task_id)
-        position = requested.position
-        if folder is not None and left > 0:
-            # a busy task leaves room for the rest
-            share = max(left // (len(question.tasks) - number), _MIN_SHARE_BYTES)
-            try:
-                if not position and requested.tail >= 0:
-                    position = tasklog.tail(str(folder), requested.tail)
-                lines, end = tasklog.read(str(folder), position, share)
-            except OSError as error:
-                lines, end = [], position
-                if not isinstance(error, FileNotFoundError):  # a task that never started has no directory
-                    answer.errors[requested.task_id] = error.strerror or str(error)
-            answer.lines.extend(_line(requested.task_id, line) for line in lines if line.at_ns >= since_ns)
-            answer.more |= end > position
-            left -= sum(len(line.data) + _RECORD_BYTES for line in lines)
-            position = end
-        answer.next.add(task_id=requested.task_id, position=position, tail=-1 if position else requested.tail)
+        # a busy task leaves room for the rest
+        share = max(left // (len(question.tasks) - number), _MIN_SHARE_BYTES) if left > 0 else 0
+        lines: list[tasklog.Line] = []
+        following = requested
+        try:
+            if folder is not None:
+                lines, following = _read(str(folder), requested, since_ns, share)
+                answer.more |= not following.caught_up
+        except OSError as error:
+            if not isinstance(error, FileNotFoundError):  # a task that never started has no directory
+                answer.errors[requested.task_id] = error.strerror or str(error)
+        answer.lines.extend(_line(requested.task_id, line) for line in lines if line.at_ns >= since_ns)
+        answer.next.append(following)
+        left -= sum(len(line.data) + _RECORD_BYTES for line in lines)
     return answer
+
+
+def _read(
+    folder: str, requested: dispatcher.LogPosition, since_ns: int, share: int
+) -> tuple[list[tasklog.Line], dispatcher.LogPosition]:
+    """Return about `share` bytes of one log, and the next position. A share of 0 only fixes what to read."""
+    position, end = requested.position, requested.end or tasklog.end_of(folder)
+    if not position and requested.tail >= 0:
+        position = tasklog.tail(folder, requested.tail, end)
+    if since_ns and end - position > _MIN_SHARE_BYTES:
+        position = tasklog.skip_older(folder, position, since_ns)
+    lines: list[tasklog.Line] = []
+    is_stuck = False
+    if share and position < end:
+        lines, after = tasklog.read(folder, position, share, end)
+        position, is_stuck = after, after == position  # the last record is incomplete
+    caught_up = position >= end or is_stuck
+    return lines, dispatcher.LogPosition(
+        task_id=requested.task_id,
+        position=position,
+        tail=-1,
+        end=0 if caught_up else end,
+        caught_up=caught_up,
+    )
 
 
 def _line(task_id: str, line: tasklog.Line) -> types.LogLine:

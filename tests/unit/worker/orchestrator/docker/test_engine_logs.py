@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import AsyncIterator
 from itertools import count
 from pathlib import Path
@@ -203,3 +204,27 @@ async def test_malformed_log_is_rejected(engine: FakeEngine, client: Logs) -> No
     reader = Reader(client)
     with pytest.raises(ClientError, match="malformed log data"):
         await reader.all()
+
+
+async def test_resumed_history_ends_where_the_log_did_at_first(engine: FakeEngine, client: Logs) -> None:
+    for number in range(3):
+        engine.write(START + number, b"old\n")
+    reader = Reader(client)
+    lines = await reader.ask(max_bytes=50)
+    assert not reader.next.caught_up
+    client.close()
+    engine.write(time.time_ns() + 10**9, b"new\n")
+    assert [each.data for each in lines + await reader.all()] == [b"old"] * 3
+    assert reader.next.caught_up
+    assert [each.data for each in await reader.all()] == [b"new"]
+
+
+async def test_live_log_is_not_chased_beyond_the_present(engine: FakeEngine, client: Logs) -> None:
+    reader = Reader(client)
+    await reader.all()
+    for number in range(10):
+        engine.write(time.time_ns() + 3600 * 10**9 + number, b"new\n")
+    async with asyncio.timeout(TIMEOUT_S):
+        while not await reader.ask(max_bytes=100):
+            pass
+    assert not reader.more

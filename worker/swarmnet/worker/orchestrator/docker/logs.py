@@ -4,11 +4,15 @@ The engine finds a position by scanning the log from its start, and cannot limit
 worker therefore reads only as much as it needs, and keeps the response open briefly for the next request:
 
       history (existing lines) ──► live (following new lines) ──► finished (the container has exited)
+
+A history ends where the log did when it was requested. If it has to be requested again, it ends at the time
+of the first request, which the reader's position carries as `end`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -22,7 +26,9 @@ from swarmnet.worker.threads import Threads
 _IDLE_S: Final = 10.0
 """How long a response stays open for the next request."""
 _QUIET_S: Final = 0.05
-"""How long to wait for new lines in a followed log."""
+"""How long one request collects the new lines of a followed log."""
+_BACKLOG_BYTES: Final = 64 * 1024
+"""If that much arrives meanwhile, and none of it is recent, the engine probably has more."""
 _MAX_HISTORIES: Final = 8
 """The limit on open history responses. Each holds about 400 KiB in socket buffers."""
 _LAST_LINES: Final = 10_000
@@ -54,6 +60,10 @@ def _cursor(requested: dispatcher.LogPosition, since_ns: int) -> _Cursor:
     )
 
 
+def _engine_time(at_ns: int) -> str:
+    return f"{at_ns // 10**9}.{at_ns % 10**9:09}"
+
+
 class Logs:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -70,7 +80,8 @@ class Logs:
         Raise DockerError or ClientError if the request fails.
         """
         cursor = _cursor(requested, since_ns)
-        log = self._take(cursor) or _Log(self._engine, container, self._histories)
+        end_ns = requested.end or time.time_ns()
+        log = self._take(cursor) or _Log(self._engine, container, self._histories, requested.end)
         try:
             raw, more = await log.read(cursor, ended=ended, limits=limits)
             lines, rest = await self._threads.run(read_lines, requested.task_id, raw, ended=log.at_end)
@@ -79,8 +90,14 @@ class Logs:
             log.close()
             raise
         position = max([requested.position, *(line.at.ToNanoseconds() + 1 for line in lines)])
+        if log.is_live and not ended and not log.at_end:  # a live response has no end of its own
+            more = (more or len(raw) >= _BACKLOG_BYTES) and position < end_ns - _QUIET_S * 10**9
         following = dispatcher.LogPosition(
-            task_id=requested.task_id, position=position, tail=-1 if position else requested.tail
+            task_id=requested.task_id,
+            position=position,
+            tail=-1 if position else requested.tail,
+            end=end_ns if more else 0,
+            caught_up=not more,
         )
         self._keep(_cursor(following, since_ns), log)
         return dispatcher.LogAnswer(lines=lines, next=[following], more=more)
@@ -116,9 +133,12 @@ class Logs:
 class _Log:
     """One reader's stream of a container's log."""
 
-    def __init__(self, engine: Engine, container: str, histories: asyncio.Semaphore) -> None:
+    def __init__(self, engine: Engine, container: str, histories: asyncio.Semaphore, until_ns: int) -> None:
         self._engine, self._container, self._histories = engine, container, histories
+        self._until_ns = until_ns
+        """If not 0, the time at which the next history ends."""
         self._response: ClientResponse | None = None
+        self._paused: asyncio.Transport | None = None
         self._live = self._finished = False
         self.rest = b""
         """Bytes that were read from the engine but not yet returned as lines."""
@@ -128,18 +148,30 @@ class _Log:
         """True if no log response from the Docker engine is open, so there are no more lines for now."""
         return self._response is None
 
+    @property
+    def is_live(self) -> bool:
+        return self._live
+
     async def read(self, cursor: _Cursor, *, ended: bool, limits: Limits) -> tuple[bytes, bool]:
         """Return the unread log data, and whether the caller should read again immediately."""
-        parts, size = [self.rest], 0
+        if self._paused is not None:
+            self._paused.resume_reading()
+            self._paused = None
+        parts, size, until = [self.rest], 0, limits.until
         while not self._finished and size < limits.max_bytes:
             if self._response is None and not await self._request(cursor, limits.until):
                 return b"", True
-            data = await self._next(limits.max_bytes - size, limits.until, wait=ended or not self._live)
+            if self._live and not ended:
+                until = min(until, asyncio.get_running_loop().time() + _QUIET_S)
+            data = await self._next(limits.max_bytes - size, until)
             if data is None:
+                self._pause()
                 return b"".join(parts), ended or not self._live
             if not data:
                 self.close()
-                self._finished, self._live = ended, True
+                if not self._until_ns:  # a history that was cut short may have left any number of lines
+                    self._finished, self._live = ended, True
+                self._until_ns = 0
                 return b"".join(parts), False
             parts.append(data)
             size += len(data)
@@ -153,10 +185,12 @@ class _Log:
             "stdout": 1,
             "stderr": 1,
             "timestamps": 1,
-            "since": f"{cursor.from_ns // 10**9}.{cursor.from_ns % 10**9:09}",
+            "since": _engine_time(cursor.from_ns),
             "follow": int(self._live),
             "tail": _LAST_LINES if self._live else cursor.tail if cursor.tail >= 0 else "all",
         }
+        if self._until_ns:
+            parameters["until"] = _engine_time(self._until_ns)
         try:
             async with asyncio.timeout_at(until):
                 if not self._live:
@@ -172,18 +206,25 @@ class _Log:
             return False
         return True
 
-    async def _next(self, max_bytes: int, until: float, *, wait: bool) -> bytes | None:
+    async def _next(self, max_bytes: int, until: float) -> bytes | None:
         """Read the next chunk of the response. Return None on timeout and b"" at its end."""
         assert self._response is not None
-        now = asyncio.get_running_loop().time()
         try:
-            async with asyncio.timeout_at(until if wait else min(until, now + _QUIET_S)):
+            async with asyncio.timeout_at(until):
                 return await self._response.content.read(max_bytes)
         except TimeoutError:
             return None
 
+    def _pause(self) -> None:
+        """Let lines collect in the socket until the next read. Otherwise each would wake the event loop."""
+        connection = self._response.connection if self._response is not None else None
+        if connection is not None and connection.transport is not None:
+            self._paused = connection.transport
+            self._paused.pause_reading()
+
     def close(self) -> None:
         """Close the response, discarding unread data."""
+        self._paused = None
         if self._response is not None:
             self._response.close()
             self._response = None
