@@ -77,6 +77,8 @@ def remove_child(name: str) -> None:
 def _trees(root: Path) -> Iterator[Path]:
     """Yield the writable cgroup hierarchies. A container may have none."""
     trees = [root] if (root / "cgroup.controllers").exists() else [root / name for name in _TREES]
+    if not (root / "cpuacct").is_symlink():  # most hosts with cgroup v1 have it in the `cpu` tree
+        trees.append(root / "cpuacct")
     yield from (tree for tree in trees if (tree / "cgroup.procs").exists() and os.access(tree, os.W_OK))
 
 

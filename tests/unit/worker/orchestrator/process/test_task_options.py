@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -12,12 +13,13 @@ from typing import Any
 
 import pytest
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, namespace
+from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.sandbox import cgroups
-from swarmnet.worker.orchestrator.shim import tasklog
+from swarmnet.worker.orchestrator.shim import shim, tasklog
 
 pytestmark = pytest.mark.root
 
@@ -32,6 +34,22 @@ async def test_log_rotation_options_are_applied(bench: Bench) -> None:
     assert len(tasklog.segments(str(folder))) == 3
     assert sum(each.stat().st_size for each in folder.glob("log.*")) < 301_000
     assert any(b" 100000\n" in each.read_bytes() for each in folder.glob("log.*"))
+
+
+async def test_cpu_limit_covers_the_log(bench: Bench) -> None:
+    cpus = 0.05
+    bench.start("yes", "x" * 100, limits=types.Resources(nano_cpus=int(cpus * 10**9)))
+    await bench.reached(types.TASK_STATE_RUNNING)
+    directory = taskdir.directory(bench.state_dir, TASK)
+    assert Path(shim.Spec(str(directory.path)).cpu_usage).parent.name == TASK
+    stat = Path(f"/proc/{directory.status().pid}/stat")
+
+    def shim_cpu_s() -> float:
+        return sum(map(int, stat.read_text().rpartition(")")[2].split()[11:13])) / os.sysconf("SC_CLK_TCK")
+
+    began, before_s = time.monotonic(), shim_cpu_s()
+    await until(lambda: shim_cpu_s() - before_s >= 0.15)
+    assert 0.15 / (time.monotonic() - began) < 3 * cpus  # a slower machine only lowers this
 
 
 async def test_missing_workdir_is_named_in_the_error(bench: Bench) -> None:

@@ -74,7 +74,28 @@ def groups_for(task_id: str, limits: types.Resources) -> list[Path]:
     """Create and return all cgroups for a task. Raise NotSupportedHere if a limit cannot be enforced."""
     groups = limit(task_id, limits)
     groups += [each for each in limit_pids_by_default(task_id, limits) if each not in groups]
+    if limits.nano_cpus and _v2_root(ROOT) != ROOT:
+        with suppress(NotSupportedHere):  # cgroup v1 counts CPU time in a controller of its own
+            groups.append(_make(ROOT, "cpuacct", task_id)[1])
     return groups + restrict_devices(groups)
+
+
+def spec_fields(task_id: str, limits: types.Resources) -> Iterator[tuple[str, str]]:
+    """Create a task's cgroups. Yield the spec fields that name them, and those for shim/log_pace.py."""
+    groups = groups_for(task_id, limits)
+    yield from (("cgroup", str(each)) for each in groups)
+    if not limits.nano_cpus:
+        return
+    yield "nano_cpus", str(_quota_us(limits) * 10**9 // _PERIOD_US)
+    for group in groups:
+        if (group / "cpu.max").exists():
+            yield "cpu_usage", str(group / "cpu.stat")
+        elif (group / "cpuacct.usage").exists():
+            yield "cpu_usage", str(group / "cpuacct.usage")
+
+
+def _quota_us(limits: types.Resources) -> int:
+    return max(limits.nano_cpus * _PERIOD_US // 10**9, 1000)  # the kernel's minimum
 
 
 def limit(task_id: str, limits: types.Resources, root: Path = ROOT, under: str = _PARENT) -> list[Path]:
@@ -156,7 +177,7 @@ def _with_rules(group: Path) -> Path:
 def _settings(limits: types.Resources) -> Iterator[tuple[str, tuple[dict[str, str], dict[str, str]]]]:
     """Yield each needed controller with its settings for cgroup v1 and for v2."""
     if limits.nano_cpus:
-        quota_us = max(limits.nano_cpus * _PERIOD_US // 10**9, 1000)  # the kernel's minimum
+        quota_us = _quota_us(limits)
         v1 = {"cpu.cfs_period_us": str(_PERIOD_US), "cpu.cfs_quota_us": str(quota_us)}
         yield "cpu", (v1, {"cpu.max": f"{quota_us} {_PERIOD_US}"})
     if limits.memory_bytes:
@@ -213,7 +234,7 @@ def _controllers(v2: Path) -> Sequence[str]:
 
 
 def _trees(root: Path) -> list[Path]:
-    return [_v2_root(root), *(root / each for each in ("cpu", "memory", "pids"))]
+    return [_v2_root(root), *(root / each for each in ("cpu", "cpuacct", "memory", "pids"))]
 
 
 def _groups(task_id: str, root: Path) -> Iterator[Path]:

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     import signal
     from collections.abc import Callable, Iterable, Mapping
 
+    from swarmnet.worker.orchestrator.shim.log_pace import Pace
     from swarmnet.worker.orchestrator.shim.tasklog import Writer
 else:
     import _signal as signal  # avoids importing enum; see shim.py
@@ -62,6 +63,7 @@ class Supervisor:
 
     `pipes` maps descriptors to log stream names, or to REPORTS for the health reports. `healthy` is called
     after the first successful health check, and `starting` with the output of each check before it.
+    `pace` is None for a task without a CPU limit.
     """
 
     def __init__(
@@ -71,6 +73,7 @@ class Supervisor:
         log: Writer,
         pipes: Mapping[int, str],
         *,
+        pace: Pace | None,
         healthy: Callable[[], None],
         starting: Callable[[str], None],
     ) -> None:
@@ -79,6 +82,7 @@ class Supervisor:
         self._due: dict[int, float] = {}
         """When each signal that stops the task is to be sent."""
         self._signals = open_signalfd(WAITED_FOR)
+        self._pace = pace
         self._poll = select.poll()
         for each in (*pipes, self._signals):
             self._poll.register(each, select.POLLIN)
@@ -90,10 +94,7 @@ class Supervisor:
     def run(self) -> int:
         """Supervise the task until it exits. Return its exit status, which is 128 + N after signal N."""
         while True:
-            ready = self._poll.poll(self._timeout_ms())
-            if not ready:
-                self._log.flush(time.time_ns())
-            for descriptor, _ in ready:
+            for descriptor, _ in self._wait():
                 if descriptor in self._pipes:
                     self._read(descriptor)
                 elif (code := self._handle_signal()) is not None:
@@ -102,6 +103,18 @@ class Supervisor:
             for number in [each for each, at in self._due.items() if at <= time.monotonic()]:
                 os.kill(self._init, number)
                 del self._due[number]
+
+    def _wait(self) -> list[tuple[int, int]]:
+        """Wait for descriptors to read. A pause of the log holds up no signal, report or stopping task."""
+        if self._pace is not None and not self._due and (pause_s := self._pace.pause_s()):
+            urgent = select.poll()
+            for each in (self._signals, *(pipe for pipe, name in self._pipes.items() if name == REPORTS)):
+                urgent.register(each, select.POLLIN)
+            return urgent.poll(pause_s * 1000)
+        ready = self._poll.poll(self._timeout_ms())
+        if not ready:
+            self._log.flush(time.time_ns())
+        return ready
 
     def _timeout_ms(self) -> float | None:
         if self._log.has_partial_line:
