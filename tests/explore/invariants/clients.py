@@ -20,6 +20,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 
 _STACK: Final = "trial"
+_WRITER: Final = "import time\nwhile True: print(time.time()); time.sleep(0.002)"
 
 
 def _service(trial: Trial, name: str) -> types.Service:
@@ -153,10 +154,33 @@ def run_forwards_signals(trial: Trial) -> Waits:
     trial.check(f"{number.name} to be handled, not {found}", found == (7, ["ready", "last"]))
 
 
+def logs_end_beside_a_writer(trial: Trial) -> Waits:
+    """Without `--follow`, `service logs` prints what the logs had, however fast they grow."""
+    if trial.swarm.model.outdated:
+        return
+    name = trial.create("--replicas=2", f"exec /usr/bin/python3 -uISc '{_WRITER}'")
+    yield from trial.runs(name, 2)
+    yield from trial.until("both tasks' lines", lambda: len(_log_lines(trial, name, "--tail=10")) >= 20)
+    for _ in range(3):
+        count = len(_log_lines(trial, name, "--tail=10"))
+        trial.check(f"ten lines of each task, not {count} in all", count == 20)
+        yield "the other scripts' turn"
+    trial.check("the whole logs", len(_log_lines(trial, name)) >= 20)
+
+
+def _log_lines(trial: Trial, name: str, *options: str) -> list[str]:
+    swarm, argv = trial.swarm, ["swarmnet", "service", "logs", *options, name]
+    argv[:0] = "timeout", str(swarm.limit_s(LIMIT_S) / 2)
+    done = swarm.lab.run(swarm.model.serving_manager(), argv, timeout_s=swarm.limit_s(LIMIT_S))
+    trial.check(f"`service logs` to end, not {done.returncode}: {done.stderr}", not done.returncode)
+    return done.stdout.splitlines()
+
+
 SCRIPTS: Final = (
     full_subnets_spare_fixed_addresses,
     stacks_reserve_addresses_first,
     repeated_creates_return_the_first_result,
     image_updaters_change_nothing_else,
     run_forwards_signals,
+    logs_end_beside_a_writer,
 )
