@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from aiohttp import ClientError, ClientResponse
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.frames import read_lines
 from swarmnet.worker.threads import Threads
@@ -26,9 +27,7 @@ from swarmnet.worker.threads import Threads
 _IDLE_S: Final = 10.0
 """How long a response stays open for the next request."""
 _QUIET_S: Final = 0.05
-"""How long one request collects the new lines of a followed log."""
-_BACKLOG_BYTES: Final = 64 * 1024
-"""If that much arrives meanwhile, and none of it is recent, the engine probably has more."""
+"""How long to wait for new lines in a followed log. A reader this far behind has caught up."""
 _MAX_HISTORIES: Final = 8
 """The limit on open history responses. Each holds about 400 KiB in socket buffers."""
 _LAST_LINES: Final = 10_000
@@ -82,16 +81,25 @@ class Logs:
         cursor = _cursor(requested, since_ns)
         end_ns = requested.end or time.time_ns()
         log = self._take(cursor) or _Log(self._engine, container, self._histories, requested.end)
+        lines: list[types.LogLine] = []
+        position, left = requested.position, limits.max_bytes
         try:
-            raw, more = await log.read(cursor, ended=ended, limits=limits)
-            lines, rest = await self._threads.run(read_lines, requested.task_id, raw, ended=log.at_end)
-            log.rest = b"" if log.at_end else rest
+            while True:
+                raw, more = await log.read(cursor, ended=ended, limits=Limits(left, limits.until))
+                left -= len(raw) - len(log.rest)
+                new, rest = await self._threads.run(read_lines, requested.task_id, raw, ended=log.at_end)
+                log.rest = b"" if log.at_end else rest
+                lines += new
+                position = max([position, *(line.at.ToNanoseconds() + 1 for line in new)])
+                if ended or not log.is_following:
+                    break
+                more &= position < end_ns - _QUIET_S * 10**9  # a live response has no end of its own
+                if not more or left <= 0:
+                    log.pause()
+                    break
         except BaseException:
             log.close()
             raise
-        position = max([requested.position, *(line.at.ToNanoseconds() + 1 for line in lines)])
-        if log.is_live and not ended and not log.at_end:  # a live response has no end of its own
-            more = (more or len(raw) >= _BACKLOG_BYTES) and position < end_ns - _QUIET_S * 10**9
         following = dispatcher.LogPosition(
             task_id=requested.task_id,
             position=position,
@@ -149,11 +157,12 @@ class _Log:
         return self._response is None
 
     @property
-    def is_live(self) -> bool:
-        return self._live
+    def is_following(self) -> bool:
+        """True if a live response is open."""
+        return self._live and self._response is not None
 
     async def read(self, cursor: _Cursor, *, ended: bool, limits: Limits) -> tuple[bytes, bool]:
-        """Return the unread log data, and whether the caller should read again immediately."""
+        """Return the unread log data, and whether there may be more. A live log is read in single chunks."""
         if self._paused is not None:
             self._paused.resume_reading()
             self._paused = None
@@ -161,11 +170,10 @@ class _Log:
         while not self._finished and size < limits.max_bytes:
             if self._response is None and not await self._request(cursor, limits.until):
                 return b"", True
-            if self._live and not ended:
+            if is_polling := self._live and not ended:
                 until = min(until, asyncio.get_running_loop().time() + _QUIET_S)
             data = await self._next(limits.max_bytes - size, until)
             if data is None:
-                self._pause()
                 return b"".join(parts), ended or not self._live
             if not data:
                 self.close()
@@ -175,6 +183,8 @@ class _Log:
                 return b"".join(parts), False
             parts.append(data)
             size += len(data)
+            if is_polling:
+                break
         if len(self.rest) > _MAX_REST_BYTES:
             raise ClientError("the container engine sent malformed log data")
         return b"".join(parts), not self._finished
@@ -215,10 +225,10 @@ class _Log:
         except TimeoutError:
             return None
 
-    def _pause(self) -> None:
+    def pause(self) -> None:
         """Let lines collect in the socket until the next read. Otherwise each would wake the event loop."""
         connection = self._response.connection if self._response is not None else None
-        if connection is not None and connection.transport is not None:
+        if connection is not None and connection.transport is not None and connection.transport.is_reading():
             self._paused = connection.transport
             self._paused.pause_reading()
 
