@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -407,6 +408,7 @@ def test_change_of_ports_spares_a_tasks_flow_to_the_same_port_of_another_host(ho
 
 
 HALF_CLOSED = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
+TIME_WAIT = HALF_CLOSED.with_name("nf_conntrack_tcp_timeout_time_wait")
 
 
 @pytest.mark.parametrize("path", ["published", "loopback", "egress", "another program"])
@@ -453,12 +455,13 @@ def test_kernel_without_timeout_policies_gets_the_sysctl_instead(hosts, monkeypa
         assert "close_wait restored" in one.run(one.datapath.reconcile()).repairs[""]
         with serving(one, 80) as server:
             assert half_closed_s(one, server, outside.here, one.address) > 86400
+        assert one.here(TIME_WAIT.read_text) == "65\n"
     if end == "upgrade":
         one.restart()
         one.apply(publishing(one, two, HostPort("tcp", 8080, 80)))
     else:
         one.run(one.datapath.remove_all())
-    assert one.here(HALF_CLOSED.read_text) == "60\n"
+    assert (one.here(HALF_CLOSED.read_text), one.here(TIME_WAIT.read_text)) == ("60\n", "120\n")
 
 
 @pytest.mark.parametrize("bridged", ["0", "1"], ids=["plain", "br_netfilter"])
@@ -488,3 +491,41 @@ def half_closed_s(host: Host, server, place, address) -> int:
     (row,) = (line.split() for line in tracked.splitlines() if "dport=8080" in line)
     assert row[5] == "CLOSE_WAIT"
     return int(row[4])
+
+
+@pytest.mark.parametrize("version", [4, 6])
+@pytest.mark.parametrize("path", ["egress", "mesh"])
+def test_finished_connection_frees_its_nat_port_soon_after_the_servers_time_wait(
+    hosts, path, version
+) -> None:
+    """The client must also keep its port: see `quotas.TIME_WAIT_S`."""
+    one, two, outside = hosts
+    one.apply(publishing(one, two))
+    mesh = MeshPort("tcp", 8080, 80, (task_ip(one), task_ipv6(one)))
+    addresses = {each: each.address if version == 4 else add_ipv6(each) for each in (two, outside)}
+    two.apply(publishing(two, one, HostPort("tcp", 8080, 8080), mesh=(mesh,)))
+
+    def in_sandbox(work):
+        return two.run(two.datapath.run_in_sandbox(task_id(two), work))
+
+    if path == "mesh":
+        server, client_side, nat, address = serving(one, 80), outside.here, in_sandbox, addresses[two]
+    else:
+        listen = partial(socket.create_server, ("::", 8080), family=socket.AF_INET6, dualstack_ipv6=True)
+        server, client_side, nat, address = outside.here(listen), in_sandbox, two.here, addresses[outside]
+    with server, client_side(lambda: socket.create_connection((address, 8080), TIMEOUT_S)) as client:
+        accepted, sender = server.accept()
+        assert sender[1] == client.getsockname()[1]
+        accepted.close()
+        assert client.recv(1) == b""
+        client.shutdown(socket.SHUT_WR)
+        deadline = time.monotonic() + TIMEOUT_S
+        while not (left := time_wait_timeouts(nat)):  # until the last ACK has passed
+            assert time.monotonic() < deadline
+    assert 30 < left[0] <= 65
+
+
+def time_wait_timeouts(place) -> list[int]:
+    """Return the conntrack timeouts of the finished connections to port 8080 in a namespace."""
+    tracked = place(Path("/proc/thread-self/net/nf_conntrack").read_text).splitlines()
+    return [int(each.split()[4]) for each in tracked if "dport=8080" in each and "TIME_WAIT" in each]

@@ -43,6 +43,13 @@ QUOTAS: Final = (CONNTRACK, NAT_PORTS, FRAGMENTS, NEIGHBOURS)
 SHARES: Final = 4
 UDP_IDLE_H: Final = 2
 """The conntrack timeout of idle UDP flows in hours. Many programs send again after one hour."""
+TIME_WAIT_S: Final = 65
+"""How long a finished TCP connection keeps its NAT source port. The kernel's 120 s would halve the rate.
+
+A Linux server refuses the port to another client for 60 s, which its timers round up by as much as 4 s.
+NAT must also keep a client's own port where it can. When a client reuses a port, the kernel frees the earlier
+connection's NAT port at once, so random ports would keep meeting the server's TIME_WAIT.
+"""
 TIMEOUT_TABLE: Final = "swarmnet-silence"
 
 _PREROUTING: Final = Chain("prerouting", "mangle", MANGLE)
@@ -193,7 +200,7 @@ def host_timeouts(table_size: int, tcp: Mapping[str, int], *, can_count: bool = 
     )
     # A timeout object copies the host's other values when it is created, and cannot change afterwards.
     name = f"tcp{crc32(repr(sorted(tcp.items())).encode()):08x}"
-    half_closed = f"ct timeout {name} {{ protocol tcp; policy = {{ close_wait : {tcp['established']} }}; }}"
+    lasting = {"close_wait": tcp["established"], "time_wait": tcp["time_wait"]}
     rules = (
         Rule(_BEFORE_DNAT, "accept", in_link=Not(EGRESS)),
         Rule(_BEFORE_DNAT, "", protocol="tcp", nft=f'ct timeout set "{name}"'),
@@ -205,7 +212,13 @@ def host_timeouts(table_size: int, tcp: Mapping[str, int], *, can_count: bool = 
         Rule(_AFTER_ROUTING, "", in_link=Not(EGRESS), out_link=EGRESS, protocol="udp", nft=extend),
     )
     sets = (dynamic_set("ports", "inet_service"), *(line for each in levels for line in each.sets))
-    return RuleSet(TIMEOUT_TABLE, rules, (_UDP_TIMEOUT, _BRIEF_TIMEOUT, half_closed, *sets), keep_table=True)
+    timeouts = _UDP_TIMEOUT, _BRIEF_TIMEOUT, _timeout(name, "tcp", lasting)
+    return RuleSet(TIMEOUT_TABLE, rules, (*timeouts, *sets), keep_table=True)
+
+
+def _timeout(name: str, protocol: str, seconds: Mapping[str, int]) -> str:
+    policy = ", ".join(f"{state} : {value}" for state, value in seconds.items())
+    return f"ct timeout {name} {{ protocol {protocol}; policy = {{ {policy} }}; }}"
 
 
 class _Level(NamedTuple):

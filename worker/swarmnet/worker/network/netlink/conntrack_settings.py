@@ -8,16 +8,19 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from swarmnet.core.network.firewall.quotas import UDP_IDLE_H
+from swarmnet.core.network.firewall.quotas import TIME_WAIT_S, UDP_IDLE_H
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.settings import Setting, sysctls
 
 _SETTINGS: Final = Path("/proc/sys/net/netfilter")
 """The conntrack sysctls of the calling thread's namespace."""
 _ESTABLISHED, _HALF_CLOSED = "nf_conntrack_tcp_timeout_established", "nf_conntrack_tcp_timeout_close_wait"
+_TIME_WAIT, _DEFAULT_TIME_WAIT_S = "nf_conntrack_tcp_timeout_time_wait", 120
+_SAVED_AS: Final = {_HALF_CLOSED: "half-closed", _TIME_WAIT: "time-wait"}
 _TIMEOUTS: Final = {
     _ESTABLISHED: 2_000_000,
     _HALF_CLOSED: 2_000_000,
+    _TIME_WAIT: TIME_WAIT_S,
     "nf_conntrack_tcp_timeout_syn_sent": 3,
     "nf_conntrack_tcp_timeout_fin_wait": 300,
     "nf_conntrack_tcp_timeout_last_ack": 300,
@@ -65,38 +68,50 @@ def timeout_settings() -> Iterator[Setting]:
 
 
 def tcp_timeouts() -> dict[str, int]:
-    """Return the host's timeouts of TCP connections by state, except that of half-closed ones."""
+    """Return the host's timeouts of TCP connections by state, except that of half-closed ones.
+
+    `TIME_WAIT_S` replaces the kernel's default, but not an operator's choice.
+    """
     prefix = "nf_conntrack_tcp_timeout_"
     files = (each for each in _SETTINGS.glob(f"{prefix}*") if each.name != _HALF_CLOSED)
     found = {each.name.removeprefix(prefix): int(each.read_text()) for each in files}
+    if found.get("time_wait") in (None, _DEFAULT_TIME_WAIT_S):
+        found["time_wait"] = TIME_WAIT_S
     return {"established": 5 * 86400} | found  # the kernel's default, while its module is not loaded
 
 
-def half_closed_setting(memory: Path) -> Setting:
-    """Return what `extend_half_closed_timeout` sets."""
-    least, found = (read_sysctl(f"netfilter/{each}", 0) for each in (_ESTABLISHED, _HALF_CLOSED))
-    extend = partial(extend_half_closed_timeout, memory)
-    return Setting(f"net.netfilter.{_HALF_CLOSED}", max(least, found), found, extend)
+def host_timeout_settings(run_dir: Path) -> Iterator[Setting]:
+    """Yield the host's timeouts of half-closed and finished connections, as `quotas.host_timeouts` has them.
 
-
-def extend_half_closed_timeout(memory: Path) -> None:
-    """Raise the host's conntrack timeout of half-closed TCP connections to that of established ones.
-
-    This affects all programs, so it is only for kernels without timeout policies.
-    The previous value is saved in the file `memory`.
+    They affect all programs, so they are only for kernels without timeout policies. Restoring one saves its
+    previous value in `run_dir`.
     """
-    with suppress(FileNotFoundError):
-        for_open = int((_SETTINGS / _ESTABLISHED).read_text())
-        previous = int((_SETTINGS / _HALF_CLOSED).read_text())
-        if previous < for_open:
-            if not memory.exists():
-                replace_file(memory, str(previous).encode(), durable=False)
-            (_SETTINGS / _HALF_CLOSED).write_text(str(for_open))
+    tcp = tcp_timeouts()
+    with suppress(FileNotFoundError):  # conntrack is not loaded
+        found = {name: int((_SETTINGS / name).read_text()) for name in _SAVED_AS}
+        wanted = {_HALF_CLOSED: max(tcp["established"], found[_HALF_CLOSED]), _TIME_WAIT: tcp["time_wait"]}
+        for name, value in wanted.items():
+            change = partial(_change, name, value, run_dir / _SAVED_AS[name])
+            yield Setting(f"net.netfilter.{name}", value, found[name], change)
 
 
-def restore_half_closed_timeout(memory: Path) -> None:
-    """Restore the timeout that `extend_half_closed_timeout` saved in the file `memory`."""
-    if memory.exists():
-        with suppress(FileNotFoundError):
-            (_SETTINGS / _HALF_CLOSED).write_text(memory.read_text())
-        memory.unlink()
+def _change(name: str, value: int, memory: Path) -> None:
+    if not memory.exists():
+        replace_file(memory, (_SETTINGS / name).read_bytes().strip(), durable=False)
+    (_SETTINGS / name).write_text(str(value))
+
+
+def set_host_timeouts(run_dir: Path) -> None:
+    """Apply `host_timeout_settings`."""
+    for each in host_timeout_settings(run_dir):
+        if each.found != each.wanted:
+            each.restore()
+
+
+def restore_host_timeouts(run_dir: Path) -> None:
+    """Give the host the timeouts that it had before `set_host_timeouts`."""
+    for name, file in _SAVED_AS.items():
+        if (memory := run_dir / file).exists():
+            with suppress(FileNotFoundError):
+                (_SETTINGS / name).write_text(memory.read_text())
+            memory.unlink()
