@@ -130,3 +130,16 @@ def test_task_cannot_exhaust_privileged_nat_ports(
         assert (host.here(lambda: int(_TRACKED.read_text())) < 212) is bounded
     finally:
         lab.close()
+
+
+def test_tasks_do_not_all_compete_for_the_even_source_ports(lab: Lab) -> None:
+    host, outside = lab.host("w1"), lab.bare("x")
+    wanted = desired(host, outside, encrypted=False, slots=2)
+    host.apply(replace(wanted, sandboxes=tuple(replace(each, egress=True) for each in wanted.sandboxes)))
+    ports = []
+    with outside.here(lambda: socket.create_server(("", 80))):
+        for slot in (1, 2):
+            with host.run(host.datapath.run_in_sandbox(task_id(host, slot), socket.socket)) as client:
+                client.connect((outside.address, 80))
+                ports.append(client.getsockname()[1])
+    assert {each % 2 for each in ports} == {0, 1}

@@ -13,7 +13,7 @@ from typing import Final
 
 from swarmnet.core.network.datapath import gate
 from swarmnet.core.network.datapath.egress import EGRESS, Gateway, egress_mac
-from swarmnet.core.text.cidr import subnet_of
+from swarmnet.core.text.cidr import ip_of, subnet_of
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.overlay.classifiers import Direction, put_filter, read_filter
@@ -29,6 +29,18 @@ _OUTSIDE: Final = "198.51.100.1"
 """An address that only a default route matches (RFC 5737). Nothing is sent to it."""
 _RELAYING: Final = ".relaying"
 """The suffix of the list of links whose own forwarding was on. A change of ip_forward overwrites that."""
+
+
+def stagger_source_ports(address: str) -> None:
+    """Make the calling thread's new sandbox connect from odd ports if its IPv4 egress `address` is odd.
+
+    Linux prefers ports with the parity of its range's start. Busy tasks would all compete for the even ones,
+    and NAT moves the loser to a port that the server may still refuse (see `quotas.TIME_WAIT_S`).
+    """
+    if int(ip_of(address)) % 2:
+        path = _SYSCTL / "ipv4/ip_local_port_range"
+        first, last = map(int, path.read_text().split())
+        path.write_text(f"{first + 1} {last - 1}")
 
 
 def build(underlay: Netlink, wanted: Gateway) -> None:

@@ -309,6 +309,9 @@ class Links:
         netlink = self._namespaces.netlink(name)
         if not is_new:
             _drop_interfaces(netlink)
+        elif name not in self._namespaces.foreign and interfaces and interfaces[-1].network == EGRESS:
+            with self._namespaces.entered(name):
+                egress.stagger_source_ports(interfaces[-1].addresses[0])
         named = _named(interfaces)
         try:
             for link, interface in named.items():
