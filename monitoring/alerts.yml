@@ -106,6 +106,18 @@ groups:
         annotations:
           summary: "{{ $labels.node }} cannot run tasks: {{ $labels.subject }}"
           fix: Run `swarmnet status` for the fix. Running tasks stay, and new ones go to other nodes.
+      - alert: SwarmnetConntrackNearlyFull
+        expr: max by (node, subject) (swarmnet_node_condition{kind="conntrack_nearly_full"})
+        labels: {severity: warning}
+        annotations:
+          summary: "The conntrack table of {{ $labels.node }} is over 80% full; largest user: {{ $labels.subject }}"
+          fix: Reduce that user's connections, or raise net.netfilter.nf_conntrack_max on the host.
+      - alert: SwarmnetConntrackFull
+        expr: max by (node, subject) (swarmnet_node_condition{kind="conntrack_full"})
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} drops new connections for lack of conntrack entries; largest user: {{ $labels.subject }}"
+          fix: Reduce that user's connections, or raise net.netfilter.nf_conntrack_max on the host.
       - alert: SwarmnetPathBlocked
         expr: max by (node, peer, subject) (swarmnet_node_condition{kind="blocked"})
         labels: {severity: critical}

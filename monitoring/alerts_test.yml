@@ -10,7 +10,25 @@ tests:
         values: 1 1
       - series: swarmnet_node_condition{instance="m1", kind="cannot_run_tasks", node="w1", subject="its disk is full"}
         values: 1 stale
+      - series: swarmnet_node_condition{instance="m1", kind="conntrack_nearly_full", node="w1", subject="service web"}
+        values: 1 stale
+      - series: swarmnet_node_condition{instance="m1", kind="conntrack_full", node="w2", subject="other programs"}
+        values: 1 stale
     alert_rule_test:
+      - alertname: SwarmnetConntrackNearlyFull
+        eval_time: 0s
+        exp_alerts:
+          - exp_labels: {severity: warning, node: w1, subject: service web}
+            exp_annotations:
+              summary: "The conntrack table of w1 is over 80% full; largest user: service web"
+              fix: Reduce that user's connections, or raise net.netfilter.nf_conntrack_max on the host.
+      - alertname: SwarmnetConntrackFull
+        eval_time: 0s
+        exp_alerts:
+          - exp_labels: {severity: critical, node: w2, subject: other programs}
+            exp_annotations:
+              summary: "w2 drops new connections for lack of conntrack entries; largest user: other programs"
+              fix: Reduce that user's connections, or raise net.netfilter.nf_conntrack_max on the host.
       - alertname: SwarmnetNodeCannotRunTasks
         eval_time: 0s
         exp_alerts:

@@ -14,10 +14,13 @@ from hypothesis import HealthCheck, settings
 from tests.durations import Durations
 
 from swarmnet.cli.lab import kernel
+from swarmnet.host.system import conntrack_size
 
 # Daemons inherit this, so a test with a missing image never contacts a registry that it did not start.
 os.environ["SWARMNET_ALLOWED_REGISTRIES"] = "127.0.0.1"
 os.environ.pop("SWARMNET_REGISTRY_MIRROR", None)
+# Unit tests run parts of a worker as root in the machine's own namespace, whose table they must not resize.
+conntrack_size.SYSCTL = Path("/nonexistent")
 
 # Use the same examples in every run, and no deadlines: the machine's speed is not under test.
 settings.register_profile(

@@ -23,6 +23,7 @@ from swarmnet.manager.raft.storage.directory import Sizes
 from swarmnet.worker import metrics as of_worker
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
 from swarmnet.worker.network.ipsec.xfrm import SaUse
+from swarmnet.worker.network.nat.conntrack_watch import Usage
 
 
 def manager_reading() -> of_manager.Reading:
@@ -53,6 +54,7 @@ def _host_reading() -> of_worker.HostReading:
         policy={"net": {"allowed": 9, "denied": 3, "would_deny": 0, "skipped": 1}},
         dns_limits={},
         quota_drops={"conntrack": 2},
+        conntrack=Usage(entries=900, limit=1000, drops=3),
         port_denials=0,
         egress_evictions=0,
     )

@@ -91,6 +91,9 @@ class QuietKernel(Kernel):
     async def quota_drops(self) -> None:
         return None
 
+    def tracked_sandboxes(self):
+        return {}
+
     async def policy_counters(self) -> dict[str, dict[str, int]]:
         return {}
 

@@ -19,6 +19,7 @@ from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.daemon.cluster_metrics import cluster_metrics
 from swarmnet.host.daemon.metrics import labelled
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels
+from swarmnet.worker.network.nat.conntrack_watch import Usage
 
 _PLAINTEXT: Final = {
     "in": ("XfrmInNoPols", "XfrmInTmplMismatch"),
@@ -38,6 +39,7 @@ class HostReading:
     """The packet counters of each network that has a policy, by network ID."""
     dns_limits: Mapping[str, int]
     quota_drops: Mapping[str, int]
+    conntrack: Usage
     port_denials: int
     egress_evictions: int
 
@@ -150,8 +152,14 @@ def _host_metrics(host: HostReading) -> Iterator[Metric]:
     help_ = "Times that a task's DNS queries hit a limit."
     yield labelled(CounterMetricFamily, "swarmnet_dns_limit_hits", help_, ("limit",), hits)
     drops = {(name,): count for name, count in host.quota_drops.items()}
-    help_ = "Packets of tasks that a quota dropped."
+    help_ = "Packets of tasks or published ports that a quota dropped."
     yield labelled(CounterMetricFamily, "swarmnet_quota_dropped_packets", help_, ("quota",), drops)
+    help_ = "Entries in the fullest conntrack table: the host's, the routing mesh's or a task's."
+    yield GaugeMetricFamily("swarmnet_conntrack_entries", help_, host.conntrack.entries)
+    help_ = "The limit of each conntrack table (nf_conntrack_max)."
+    yield GaugeMetricFamily("swarmnet_conntrack_entries_limit", help_, host.conntrack.limit)
+    help_ = "Packets that the kernel dropped, and flows that it evicted, for lack of conntrack entries."
+    yield CounterMetricFamily("swarmnet_conntrack_drops", help_, host.conntrack.drops)
     help_ = "Packets dropped because their client is not among a published port's sources."
     yield CounterMetricFamily("swarmnet_port_denied_packets", help_, host.port_denials)
     help_ = "Addresses that an egress rule allowed by name, and that were evicted at a limit."

@@ -8,6 +8,7 @@ from typing import Final, Literal, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import ESP_IN_UDP_PORT
+from swarmnet.core.network.conntrack_table import NEARLY_FULL_PERCENT, PORT_QUOTA
 from swarmnet.core.network.nat_causes import NatCause, NatCauses, changed_address
 from swarmnet.core.network.stray_plaintext import STOP_TASKS
 
@@ -131,6 +132,8 @@ def describe(
             return Advice("plaintext", message, "problem", fix)
         case types.CONDITION_KIND_WRONG_SOURCE:
             return _wrong_source(condition, host, peer)
+        case types.CONDITION_KIND_CONNTRACK_NEARLY_FULL | types.CONDITION_KIND_CONNTRACK_FULL:
+            return _conntrack(condition, host)
     return _of_host(condition, host)
 
 
@@ -166,10 +169,27 @@ def _of_host(condition: types.NodeCondition, host: str) -> Advice:
         case types.CONDITION_KIND_UNKILLABLE_TASK:
             message = f"task {what} on {host} cannot be killed; it probably waits for a disk or a mount"
             return Advice("hosts", message, "problem", f"Repair that storage, or reboot {host}.")
+        case types.CONDITION_KIND_QUOTA if what == PORT_QUOTA:
+            message = f"a published port of {host} has used up its quota of open flows, and drops new clients"
+            return Advice(
+                "quotas", message, "warning", f"Spread its clients over more hosts, or {_enlarge(host)}"
+            )
         case types.CONDITION_KIND_QUOTA:
             fix = "Make the task reuse its connections, or raise the limit: see Quotas in docs/underlay.md."
             return Advice("quotas", f"the {what} quota drops a task's packets on {host}", "warning", fix)
     return Advice("workers", f"{host} reports an unknown condition", "warning", "Upgrade this command.")
+
+
+def _conntrack(condition: types.NodeCondition, host: str) -> Advice:
+    table, user = f"the conntrack table of {host}", f"largest user: {condition.subject}"
+    fix = f"Reduce that user's connections, or {_enlarge(host)}"
+    if condition.kind == types.CONDITION_KIND_CONNTRACK_FULL:
+        return Advice("conntrack", f"{table} has no room for some new connections; {user}", "problem", fix)
+    return Advice("conntrack", f"{table} is over {NEARLY_FULL_PERCENT}% full; {user}", "warning", fix)
+
+
+def _enlarge(host: str) -> str:
+    return f"raise the sysctl net.netfilter.nf_conntrack_max on {host}."
 
 
 def _wrong_source(condition: types.NodeCondition, host: str, peer: str) -> Advice:

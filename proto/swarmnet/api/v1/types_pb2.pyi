@@ -125,6 +125,12 @@ class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conditi
     """Frames of the unencrypted `network` are dropped, because they come from another address than that of the node to
     which their task's address is bound. `peer_node_id` and `peer_address` are set if known. Since 0.8.0
     """
+    CONDITION_KIND_CONNTRACK_NEARLY_FULL: _ConditionKind.ValueType  # 191
+    """A conntrack table of this node is over 80% full. `subject` is its largest user, such as "service web",
+    "published port 80/tcp" or "other programs". Since 0.8.0
+    """
+    CONDITION_KIND_CONNTRACK_FULL: _ConditionKind.ValueType  # 192
+    """Like CONNTRACK_NEARLY_FULL, but flows are dropped: the table or a published port's share of it is full. Since 0.8.0"""
 
 class ConditionKind(_ConditionKind, metaclass=_ConditionKindEnumTypeWrapper): ...
 
@@ -167,6 +173,12 @@ CONDITION_KIND_WRONG_SOURCE: ConditionKind.ValueType  # 190
 """Frames of the unencrypted `network` are dropped, because they come from another address than that of the node to
 which their task's address is bound. `peer_node_id` and `peer_address` are set if known. Since 0.8.0
 """
+CONDITION_KIND_CONNTRACK_NEARLY_FULL: ConditionKind.ValueType  # 191
+"""A conntrack table of this node is over 80% full. `subject` is its largest user, such as "service web",
+"published port 80/tcp" or "other programs". Since 0.8.0
+"""
+CONDITION_KIND_CONNTRACK_FULL: ConditionKind.ValueType  # 192
+"""Like CONNTRACK_NEARLY_FULL, but flows are dropped: the table or a published port's share of it is full. Since 0.8.0"""
 Global___ConditionKind: _TypeAlias = ConditionKind  # noqa: Y015
 
 class _Transport:

@@ -1,6 +1,7 @@
 """Firewall rules that limit each sandbox to a quarter of a kernel table that the whole host shares.
 
-Only the conntrack quota can be expressed in iptables.
+A published port may take three quarters of the conntrack table. Only the sandboxes' conntrack quota can
+be expressed in iptables.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
+from swarmnet.core.network.conntrack_table import PORT_QUOTA
 from swarmnet.core.network.datapath.ebpf import FROM_PACKET_SOCKET, FROM_RAW_SOCKET
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.firewall.model import (
@@ -38,7 +40,9 @@ CONNTRACK: Final = Quota("conntrack", "swarmnet-flows")
 NAT_PORTS: Final = Quota("nat-ports", "swarmnet-port-shares")
 FRAGMENTS: Final = Quota("fragments", "swarmnet-fragments")
 NEIGHBOURS: Final = Quota("neighbours", "swarmnet-neighbours")
-QUOTAS: Final = (CONNTRACK, NAT_PORTS, FRAGMENTS, NEIGHBOURS)
+TIMEOUT_TABLE: Final = "swarmnet-silence"
+PUBLISHED_PORTS: Final = Quota(PORT_QUOTA, TIMEOUT_TABLE)
+QUOTAS: Final = (CONNTRACK, NAT_PORTS, FRAGMENTS, NEIGHBOURS, PUBLISHED_PORTS)
 
 SHARES: Final = 4
 UDP_IDLE_H: Final = 2
@@ -50,7 +54,6 @@ A Linux server refuses the port to another client for 60 s, which its timers rou
 NAT must also keep a client's own port where it can. When a client reuses a port, the kernel frees the earlier
 connection's NAT port at once, so random ports would keep meeting the server's TIME_WAIT.
 """
-TIMEOUT_TABLE: Final = "swarmnet-silence"
 
 _PREROUTING: Final = Chain("prerouting", "mangle", MANGLE)
 _UDP_TIMEOUT: Final = (
@@ -63,6 +66,18 @@ _PORTS: Final = 65536 - 1024
 _BEFORE_DNAT: Final = Chain("prerouting", "nat", DSTNAT - 1)
 _AFTER_ROUTING: Final = Chain("postrouting", "nat", SRCNAT - 1)
 """A NAT chain sees only the first packet of each flow."""
+_PUBLISHED: Final = Chain("", name="published")
+_HURRIED_TCP: Final = {
+    "syn_sent": 3,
+    "syn_recv": 5,
+    "fin_wait": 120,
+    "last_ack": 30,
+    "time_wait": 2,
+    "close": 2,
+}
+"""The timeouts of a crowded port's connections: short until they are open and once they have finished."""
+_HURRIED_UDP: Final = {"unreplied": 5, "replied": 120}
+"""The kernel counts a flow as replied only if it lasts for more than 2 s."""
 
 
 def conntrack_quota(subnets: Sequence[str], table_size: int) -> RuleSet:
@@ -188,7 +203,8 @@ def host_timeouts(table_size: int, tcp: Mapping[str, int], *, can_count: bool = 
     port, because DNS opens a flow for each query. Further flows keep the defaults.
 
     Finished flows must not fill a sandbox's quotas. Once its UDP flows take a quarter of one, new flows keep
-    the defaults, and from a half they get a brief timeout. That needs a kernel that `can_count` flows.
+    the defaults, and from a half they get a brief timeout. That needs a kernel that `can_count` flows, and so
+    do the limits of published ports.
     """
     flows = table_size // SHARES
     per_port = f"add @ports {{ ct original proto-dst timeout {UDP_IDLE_H}h {_rate(flows // SHARES)} }}"
@@ -213,7 +229,71 @@ def host_timeouts(table_size: int, tcp: Mapping[str, int], *, can_count: bool = 
     )
     sets = (dynamic_set("ports", "inet_service"), *(line for each in levels for line in each.sets))
     timeouts = _UDP_TIMEOUT, _BRIEF_TIMEOUT, _timeout(name, "tcp", lasting)
-    return RuleSet(TIMEOUT_TABLE, rules, (*timeouts, *sets), keep_table=True)
+    if not can_count:
+        return RuleSet(TIMEOUT_TABLE, rules, (*timeouts, *sets), keep_table=True)
+    quota, hurry = _port_quota(table_size - flows), _hurry_ports(table_size, flows, tcp["established"], name)
+    # A hurried flow skips the other rules, because kernels differ in whether a second timeout applies.
+    jump = Rule(_AFTER_ROUTING, _PUBLISHED, out_link=EGRESS, nft="ct status dnat")
+    declarations = *timeouts, *sets, *quota.declarations, *hurry.declarations
+    return RuleSet(TIMEOUT_TABLE, (*quota.rules, *hurry.rules, jump, *rules), declarations, keep_table=True)
+
+
+def mesh_timeouts(table_size: int) -> RuleSet:
+    """Return the rules that keep one port's finished flows from filling the mesh sandbox's own table.
+
+    The host's quota bounds its open ones. Finished ones get half of the table here, because their entries
+    keep the source ports that the backends still refuse.
+    """
+    hurry = _hurry_ports(table_size, table_size // 2, 5 * 86400, "tcp")
+    jump = Rule(Chain("postrouting", "nat", SRCNAT - 2), _PUBLISHED, nft="ct status dnat")
+    return RuleSet("swarmnet-crowded", (*hurry.rules, jump), hurry.declarations)
+
+
+class _Part(NamedTuple):
+    rules: tuple[Rule, ...]
+    declarations: tuple[str, ...]
+
+
+def _hurry_ports(table_size: int, finished: int, established_s: int, tcp_name: str) -> _Part:
+    """Return the rules that give short timeouts to the new flows of a crowded published port.
+
+    `ct count` omits finished connections, so a rate bounds them: a port's flows beyond `finished` in each
+    `TIME_WAIT_S` are hurried. So are all its flows while its open ones take a quarter of the table.
+    """
+    lasting = {"established": established_s, "close_wait": established_s}
+    rate, level = max(finished // TIME_WAIT_S, 1), table_size // SHARES
+    rules, declarations = list[Rule](), list[str]()
+    for protocol, name, seconds in (
+        ("tcp", f"hurried_{tcp_name}", _HURRIED_TCP | lasting),
+        ("udp", "hurried_udp", _HURRIED_UDP),
+    ):
+        hurry, arrivals = f'ct timeout set "{name}" accept', f"arrivals_{rate}_{protocol}"
+        crowded = _over_open_flows(protocol, level, hurry)
+        limit = f"timeout 1m limit rate over {rate}/second burst {max(level // SHARES, 1)} packets"
+        too_fast = f"update @{arrivals} {{ ct original proto-dst {limit} }} {hurry}"
+        rules += [*crowded.rules, Rule(_PUBLISHED, "", protocol=protocol, nft=too_fast)]
+        declarations += [_timeout(name, protocol, seconds), dynamic_set(arrivals, "inet_service")]
+        declarations += crowded.declarations
+    return _Part(tuple(rules), tuple(declarations))
+
+
+def _port_quota(limit: int) -> _Part:
+    tcp, udp = (_over_open_flows(each, limit, "counter drop") for each in ("tcp", "udp"))
+    return _Part(tcp.rules + udp.rules, tcp.declarations + udp.declarations)
+
+
+def _over_open_flows(protocol: str, limit: int, statement: str) -> _Part:
+    """Return the rules that apply `statement` to the new flows of a port that has over `limit` open ones.
+
+    Sampling goes on meanwhile, so that no flow slips through between two samples. The sets are named after
+    the limit, because their elements keep the one that they were added with.
+    """
+    above, port = f"over_{limit}_{protocol}", "ct original proto-dst"
+    count = f"add @{above}_count {{ {port} ct count over {max(limit // SAMPLE_RATE, 1)} }}"
+    detect = f"numgen random mod {SAMPLE_RATE} 0 {count} update @{above} {{ {port} timeout 5s }}"
+    rules = (Rule(_PUBLISHED, "", protocol=protocol, nft=e) for e in (detect, f"{port} @{above} {statement}"))
+    sets = dynamic_set(f"{above}_count", "inet_service", timeout=False), dynamic_set(above, "inet_service")
+    return _Part(tuple(rules), sets)
 
 
 def _timeout(name: str, protocol: str, seconds: Mapping[str, int]) -> str:

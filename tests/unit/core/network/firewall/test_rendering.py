@@ -61,6 +61,7 @@ NFTABLES_ONLY = {
     ),
     "neighbour-quota": quotas.neighbour_quota(["10.0.0.3/8", "fd00::3/64"], {4: 65536, 6: 65536}),
     "host-timeouts": quotas.host_timeouts(262144, {"established": 432000, "time_wait": 65}),
+    "mesh-timeouts": quotas.mesh_timeouts(262144),
     "sandbox-udp-timeouts": quotas.sandbox_udp_timeouts(262144),
 }
 

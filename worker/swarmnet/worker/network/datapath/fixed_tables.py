@@ -14,11 +14,13 @@ from typing import Final
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox, sandbox_name
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.firewall.egress import container_fallback_rules, container_rules
+from swarmnet.core.network.firewall.quotas import mesh_timeouts
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.dns.resolver_alias import alias_table
 from swarmnet.worker.network.firewall.namespace_tables import FixedTable, NamespaceTables
 from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.conntrack_settings import table_size
 from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.overlay.neighbours import quota_rules
 from swarmnet.worker.network.policy import cut_off
@@ -43,6 +45,8 @@ class FixedTables:
         for name, sandbox in sandboxes.items():
             if quota := self._quotas.of(name, built[name], sandbox.foreign is None):
                 wanted[name] = [quota]
+            if sandbox.ports:
+                wanted.setdefault(name, []).append(_mesh_timeouts(table_size()))
             if sandbox.foreign and sandbox.foreign.has_resolver_aliases and (aliases := alias_table()):
                 wanted.setdefault(name, []).append(aliases)
         dockers = {
@@ -72,6 +76,11 @@ class FixedTables:
 def _quota(interfaces: tuple[Interface, ...], narrow: bool) -> FixedTable | None:
     rules = quota_rules(interfaces, narrow=narrow)
     return FixedTable("neighbour quota", rules, is_required=False) if rules else None
+
+
+@lru_cache(1)
+def _mesh_timeouts(size: int) -> FixedTable:
+    return FixedTable("timeouts of crowded ports", mesh_timeouts(size), is_required=False)
 
 
 @lru_cache(4)

@@ -12,7 +12,15 @@ from typing import Final
 from swarmnet.api.v1.types_pb2 import CONDITION_KIND_QUOTA, NodeCondition
 from swarmnet.core.network.firewall.iptables import BLOCKED_LIST, COUNTED
 from swarmnet.core.network.firewall.published_ports import RULE_SET
-from swarmnet.core.network.firewall.quotas import CONNTRACK, FRAGMENTS, NAT_PORTS, NEIGHBOURS, QUOTAS, Quota
+from swarmnet.core.network.firewall.quotas import (
+    CONNTRACK,
+    FRAGMENTS,
+    NAT_PORTS,
+    NEIGHBOURS,
+    PUBLISHED_PORTS,
+    QUOTAS,
+    Quota,
+)
 from swarmnet.worker.network.firewall import tables, xtables
 from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.netlink import AF_INET, AF_INET6, NETLINK_NETFILTER, Netlink
@@ -24,6 +32,7 @@ HOLD_S: Final = 300
 """A condition outlasts the last drop by this long, because each change is a write to the managers' store."""
 PORT_SOURCES: Final = "port-sources"
 """The name under which packets of unlisted clients are counted. They are no fault, so raise no condition."""
+_OF_HOST: Final = (CONNTRACK, NAT_PORTS, FRAGMENTS, PUBLISHED_PORTS)
 _DENIED: Final = (RULE_SET + COUNTED).encode()
 Counts = dict[tuple[str, str], int]
 """The kernel's counters by quota and sandbox ("" for the host). Reinstalling a rule resets its counter."""
@@ -39,13 +48,13 @@ class QuotaCounters:
 
     def read(self, sandboxes: Mapping[str, object]) -> Counts:
         """Read the counters of the host and of `sandboxes`, whose values change when one is rebuilt."""
-        counts = {(each.name, ""): 0 for each in (CONNTRACK, NAT_PORTS, FRAGMENTS)} | {(PORT_SOURCES, ""): 0}
+        counts = {(each.name, ""): 0 for each in _OF_HOST} | {(PORT_SOURCES, ""): 0}
         with suppress(OSError):
             counts[CONNTRACK.name, ""] = sum(_legacy_counts("mangle", BLOCKED_LIST.encode()))
             for table in ("filter", "mangle"):
                 counts[PORT_SOURCES, ""] += sum(_legacy_counts(table, _DENIED))
         with suppress(OSError), _netfilter() as netlink:  # the kernel may lack nftables
-            for each in (CONNTRACK, NAT_PORTS, FRAGMENTS):
+            for each in _OF_HOST:
                 counts[each.name, ""] += sum(_counts(netlink, each))
             counts[FRAGMENTS.name, ""] += sum(tables.packet_counts(netlink, NETDEV, FRAGMENTS.rule_set))
             for family in (AF_INET, AF_INET6):  # iptables-nft

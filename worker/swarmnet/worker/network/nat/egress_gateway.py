@@ -68,7 +68,8 @@ class EgressGateway:
         self._routing_error = ""
         self._bridge: int | None = None
         """The index of the bridge that the fragment quota was set up for, or 0 if there was no bridge."""
-        self._tcp: Mapping[str, int] = {}
+        self._conntrack: tuple[int, Mapping[str, int]] | None = None
+        """The table size and the TCP timeouts that the quotas were made for."""
         self.firewall: firewall.Firewall | None = None
         self.isolation: firewall.Firewall | None = None
         """The rules that mark packets for the bridge's gate. The gate is installed only after them."""
@@ -111,12 +112,11 @@ class EgressGateway:
         return rules.without(is_input_from_sandboxes) if is_covered else rules
 
     async def follow_host(self) -> None:
-        """Follow the host's TCP timeouts, reassembly limits and, for published ports, source routing."""
+        """Follow the host's conntrack and reassembly settings and, for published ports, source routing."""
         if self._bridge and isinstance(self.isolation, firewall.Nftables):  # also retries after a failure
             await self._limit_fragments(self._bridge)
-        if self.subnets and (
-            await self._route_replies(self.subnets) or self._tcp != conntrack_settings.tcp_timeouts()
-        ):
+        conntrack = await _size_conntrack()
+        if self.subnets and (await self._route_replies(self.subnets) or self._conntrack != conntrack):
             await self._install_quotas(self.subnets)
 
     async def follow_bridge(self) -> None:
@@ -207,9 +207,9 @@ class EgressGateway:
         )
 
     async def _install_quotas(self, subnets: Sequence[str]) -> None:
-        size, self._tcp = conntrack_settings.table_size(), conntrack_settings.tcp_timeouts()
+        size, tcp = self._conntrack = await _size_conntrack()
         flows = with_reply_marks(quotas.conntrack_quota(subnets, size), self._reply_marks)
-        for rules, risk in self._quota_rules(flows, size):
+        for rules, risk in self._quota_rules(flows, size, tcp):
             try:
                 current = self.quotas.get(rules.name)
                 self.quotas[rules.name] = new = await firewall.update(
@@ -220,12 +220,20 @@ class EgressGateway:
             except (OSError, NotSupportedHere, firewall.CommandFailed) as error:
                 _warn_of(risk, error)
 
-    def _quota_rules(self, flows: RuleSet, size: int) -> Iterator[tuple[RuleSet, str]]:
+    def _quota_rules(
+        self, flows: RuleSet, size: int, tcp: Mapping[str, int]
+    ) -> Iterator[tuple[RuleSet, str]]:
         """Yield each rule set with the risk of lacking it. The caller installs one before taking the next."""
         yield flows, "one container can fill the conntrack table"
         yield quotas.nat_port_quota(), "one container can use up the NAT ports for a destination"
-        timeouts = quotas.host_timeouts(size, self._tcp, can_count=quotas.NAT_PORTS.rule_set in self.quotas)
-        yield timeouts, "idle UDP flows of containers expire after the default timeout"
+        timeouts = quotas.host_timeouts(size, tcp, can_count=quotas.NAT_PORTS.rule_set in self.quotas)
+        yield timeouts, "idle UDP flows expire early, and one published port can fill the conntrack table"
+
+
+async def _size_conntrack() -> tuple[int, Mapping[str, int]]:
+    """Enlarge the conntrack table, which exists once a rule needs it. Return its size and TCP timeouts."""
+    await asyncio.to_thread(conntrack_settings.enlarge_table)
+    return conntrack_settings.table_size(), conntrack_settings.tcp_timeouts()
 
 
 def _warn_of(risk: str, error: Exception) -> None:

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
+import structlog
+
 from swarmnet.core.network.firewall.quotas import TIME_WAIT_S, UDP_IDLE_H
+from swarmnet.host.system import conntrack_size
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.settings import Setting, sysctls
+
+log = structlog.get_logger()
 
 _SETTINGS: Final = Path("/proc/sys/net/netfilter")
 """The conntrack sysctls of the calling thread's namespace."""
@@ -51,8 +56,25 @@ def read_sysctl(name: str, default: int) -> int:
 
 
 def table_size() -> int:
-    """Return the maximum number of conntrack entries on this host."""
-    return read_sysctl("netfilter/nf_conntrack_max", 65536)
+    """Return the maximum number of conntrack entries on this host, or a huge one if it has no limit."""
+    return read_sysctl("netfilter/nf_conntrack_max", 65536) or 1 << 24
+
+
+def enlarge_table() -> None:
+    """Raise the table's limit and hash size to suit the host's memory, where this process may. It blocks."""
+    for name, value in conntrack_size.too_small().items():
+        try:
+            conntrack_size.path_of(name).write_text(str(value))
+        except OSError as error:
+            _note_refusal(name, value, error.strerror)
+        else:
+            log.info("conntrack table enlarged", setting=name, to=value)
+
+
+@cache
+def _note_refusal(setting: str, value: int, reason: str | None) -> None:
+    """Log once for each setting. It is no warning, because every worker in a container or a lab meets it."""
+    log.info("conntrack table not enlarged", setting=setting, to=value, reason=reason)
 
 
 def set_timeouts() -> None:

@@ -31,6 +31,15 @@ def _thread_namespace() -> int:
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
+@contextmanager
+def entered_path(path: Path | None) -> Iterator[None]:
+    """Move the calling thread, which may be any, into the namespace at `path`. None stays where it is."""
+    with _restoring_namespace():
+        if path is not None:
+            setns(path, CLONE_NEWNET)
+        yield
+
+
 class Adoption(NamedTuple):
     """The content of the file that marks a foreign namespace. Only releases up to 0.3.0 set its fields."""
 
