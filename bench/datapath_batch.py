@@ -45,6 +45,7 @@ from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.network.nat.balancers import Balancers
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, NETLINK_XFRM, Netlink
+from swarmnet.worker.network.netlink.scanner import Scanner
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -100,7 +101,7 @@ class Installers:
         namespaces = Namespaces(folder / "netns")
         self._links, self._balancers = (
             Links(namespaces, Netlink(NETLINK_ROUTE)),
-            Balancers(namespaces, NamespaceTables(namespaces, on_repair=ignore)),
+            Balancers(namespaces, NamespaceTables(namespaces, on_repair=ignore), Scanner()),
         )
         self._batch = folder / "batch"
         lines = [

@@ -43,6 +43,7 @@ from swarmnet.worker.network.dns.early_answers import Sockets
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
+from swarmnet.worker.network.netlink.scanner import Scanner
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.policy.archive import FlowArchive
 from swarmnet.worker.network.policy.egress import EgressEnforcer
@@ -131,7 +132,7 @@ async def serve(folder: Path) -> None:
         NamespaceTables(Namespaces(folder / "netns"), on_repair=ignore),
         FlowArchive(folder / "flows"),
     )
-    egress = EgressEnforcer(tables, folder / "egress", archive, ThreadPoolExecutor(1))
+    egress = EgressEnforcer(tables, folder / "egress", archive, ThreadPoolExecutor(1), Scanner())
 
     def admit(sandbox_id: str, name: str, addresses: list[bytes]) -> Future[None] | None:
         return egress.on_answer(sandbox_name(sandbox_id), name, addresses)

@@ -2,7 +2,6 @@
 
 import re
 import subprocess
-from contextlib import closing
 
 import pytest
 from tests.e2e.labs import run_cli_on
@@ -12,7 +11,6 @@ from tests.waiting import eventually
 
 from swarmnet.lab import running
 from swarmnet.worker.network.netlink.conntrack import delete_udp_flows
-from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.overlay.namespaces import in_namespace_at
 
 pytestmark = [pytest.mark.kernel, pytest.mark.timeout(1800)]
@@ -33,10 +31,10 @@ with socket.socket(type=socket.SOCK_DGRAM) as sock:
 
 def reboot_router(lab, change):
     """Change a NAT rule of w2's router, and make the router forget its mappings."""
-    with in_namespace_at(f"{lab.root()}/run/netns/w2-router"), closing(Netlink(NETLINK_NETFILTER)) as netlink:
+    with in_namespace_at(f"{lab.root()}/run/netns/w2-router"):
         script = f"iptables -w -t nat {change} 2>/dev/null || iptables-legacy -w -t nat {change}"
         subprocess.run(["sh", "-c", script], check=True)
-        delete_udp_flows(netlink, lambda _: True, 4500)
+        delete_udp_flows(lambda _: True, [4500])
 
 
 def target_ports(lab):

@@ -169,7 +169,9 @@ class Host:
         return self
 
     def apply(self, wanted: Desired) -> Report:
-        return self.run(self.datapath.apply(wanted))
+        report = self.run(self.datapath.apply(wanted))
+        self.run(self.datapath.settled())
+        return report
 
     def restart(self) -> None:
         """Simulate a worker restart after SIGKILL: kernel state remains and in-memory state is lost."""

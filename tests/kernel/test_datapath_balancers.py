@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from threading import Event
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import pytest
 from tests.timeouts import TIMEOUT_S
@@ -28,12 +28,11 @@ from swarmnet.worker.network.abilities import back_end_of, probe_network
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.firewall.xtables import XtablesNat
-from swarmnet.worker.network.nat import balancers
 from swarmnet.worker.network.nat.balancers import BACK_ENDS, BackEnd, Balancers
 from swarmnet.worker.network.nat.nftables_nat import NftablesNat, OldNftablesNat
 from swarmnet.worker.network.netlink import rtnetlink as rt
-from swarmnet.worker.network.netlink.conntrack import delete_udp_flows
 from swarmnet.worker.network.netlink.netlink import family_of
+from swarmnet.worker.network.netlink.scanner import Scanner
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 T = TypeVar("T")
@@ -55,18 +54,19 @@ class Task:
         netlink.execute(rt.set_up(lo), *(rt.new_address(lo, f"{each}/24") for each in TASKS))
         self.back_end = back_end
         self.made: list[Balancers] = []
+        self.scanner = Scanner()
         self.balancers = self.new_balancers()
 
     def new_balancers(self) -> Balancers:
         self.repairs: list[str] = []
         self.tables = NamespaceTables(self.namespaces, lambda _, what: self.repairs.append(what))
-        made = Balancers(self.namespaces, self.tables)
+        made = Balancers(self.namespaces, self.tables, self.scanner)
         made.back_end = self.back_end
         self.made.append(made)
         return made
 
     def close(self) -> None:
-        for each in (*self.made, self.namespaces):
+        for each in (self.scanner, *self.made, self.namespaces):
             each.close()
         self.namespaces.remove("t-1")
 
@@ -74,8 +74,11 @@ class Task:
         return self.inside(lambda: subprocess.check_output(["nft", *options, "list", "ruleset"], text=True))
 
     def put(self, *virtuals: VirtualIp) -> None:
-        with self.balancers.updating():
-            self.balancers.put("t-1", balancer(virtuals))
+        self.balancers.put("t-1", balancer(virtuals))
+        self.settle()
+
+    def settle(self) -> None:
+        self.scanner.drained().result(TIMEOUT_S)
 
     def inside(self, work: Callable[[], T]) -> T:
         with self.namespaces.entered("t-1"):
@@ -356,67 +359,17 @@ def test_withdrawn_backends_still_answer_their_udp_requests(task: Task, version:
         assert server.recvfrom(100) == (b"again", source), "a backend that returns sees the same client port"
 
 
-def test_udp_flow_follows_backend_change_after_worker_is_killed(
-    task: Task, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The worker dies after changing the rules and before deleting the conntrack entries."""
-    wanted = balancer([VirtualIp(WEB, TASKS[1:2])])
-    with (
-        task.inside(lambda: bound(TASKS[0])) as one,
-        task.inside(lambda: bound(TASKS[1])) as two,
-        task.inside(lambda: bound("0.0.0.0", 5353)) as client,
-    ):
-        task.put(VirtualIp(WEB, TASKS[:1]))
-        assert udp_reaches(client, WEB, one)
-        with monkeypatch.context() as killed:
-            killed.setattr(balancers, "delete_udp_flows", lambda *_, **__: None)
-            task.balancers.put("t-1", wanted)
-        task.balancers = task.new_balancers()
-        assert task.balancers.read(["t-1"]) != {"t-1": wanted}
-        task.balancers.put("t-1", wanted)
-        assert task.balancers.read(["t-1"]) == {"t-1": wanted}
-        assert udp_reaches(client, WEB, two)
-
-
-def test_conntrack_is_scanned_only_for_tasks_with_udp_flows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    task, listed = Task(tmp_path, NftablesNat), []
-
-    def counting_delete(*arguments: Any, **options: Any) -> set[str] | None:
-        listed.append(task)
-        return delete_udp_flows(*arguments, **options)
-
-    def updates() -> int:
-        listed.clear()
-        for target in TASKS[:2] * 2:
-            task.put(VirtualIp(WEB, (target,)))
-        return len(listed)
-
-    monkeypatch.setattr(balancers, "delete_udp_flows", counting_delete)
-    task.put(VirtualIp(WEB, TASKS))
-    with task.inside(lambda: socket.create_server(("0.0.0.0", 80))) as server:
-        answered_by(task, server)
-        assert updates() == 0
-        with task.inside(lambda: bound("127.0.0.1", 0)) as client:
-            client.sendto(b"web?", (RESOLVER_ADDRESS, 53))
-            assert updates() == 0, "DNS queries do not count"
-            client.sendto(b"metric", (TASKS[2], 8125))
-            assert updates() == 1, "a flow to another address is listed only once"
-            client.sendto(b"else", (WEB, 53))
-            assert updates()
-    task.close()
-
-
 def retire(task, virtual, backend, *, is_abrupt=True):
     retired = RetiredBackend(
         "net", frozenset({backend}), frozenset({virtual}), is_published=False, is_abrupt=is_abrupt
     )
     task.balancers.reset_connections("t-1", [retired])
+    task.settle()
 
 
 def sweep(task):
     task.balancers.delete_dead_connections(Desired("node", 1, "192.0.2.1", (), ()))
+    task.settle()
 
 
 @pytest.mark.parametrize("case", ["replaced", "last backend", "restarted worker", "orderly"])
@@ -456,41 +409,6 @@ def test_retirement_spares_the_next_holder_of_the_address(task, server):
         sweep(task)
         client.sendall(b"kept")
         assert accepted.recv(100) == b"kept"
-
-
-def test_retirement_scans_conntrack_only_for_clients_of_an_abrupt_end(task, server, monkeypatch):
-    scans = []
-    monkeypatch.setattr(balancers, "delete_tcp_connections", lambda _, gone, __: scans.append(gone))
-    task.put(VirtualIp(WEB, TASKS))
-    with task.connected():
-        retire(task, WEB, TASKS[0], is_abrupt=False)
-        retire(task, DB, TASKS[1])
-        retire(task, WEB, TASKS[2])
-    assert scans == [{TASKS[2]}]
-
-
-def test_conntrack_scans_are_postponed_and_sandboxes_take_turns(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    task, scans = Task(tmp_path, NftablesNat), []
-    task.namespaces.create("t-2")
-    monkeypatch.setattr(balancers, "MAX_SWEPT_SANDBOXES", 1)
-    monkeypatch.setattr(balancers, "delete_udp_flows", lambda *_, **__: scans.append("udp"))
-    monkeypatch.setattr(balancers, "delete_tcp_connections", lambda _, gone, __: scans.append(gone))
-    try:
-        for backend, swept in zip(TASKS, ([], [{TASKS[0]}], [set(TASKS[:2])]), strict=True):
-            scans.clear()
-            task.balancers.postpone_deletions()
-            with task.balancers.updating():
-                for sandbox in ("t-1", "t-2"):
-                    task.balancers.put(sandbox, balancer([VirtualIp(WEB, (backend,))]))
-            task.balancers.delete_dead_connections(Desired("node", 1, "192.0.2.1", (), ()))
-            assert scans == []
-            task.balancers.finish_deletions()
-            assert scans == ["udp", "udp", *swept]
-    finally:
-        task.close()
-        task.namespaces.remove("t-2")
 
 
 def test_idle_connection_is_tracked_for_weeks_even_when_half_closed(

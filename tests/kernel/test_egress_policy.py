@@ -6,10 +6,13 @@ import random
 import socket
 import subprocess
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_address
 from itertools import product
+from pathlib import Path
+from threading import Barrier, Event
 from typing import TypeVar
 
 import dns.message
@@ -34,6 +37,7 @@ from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.netlink.netlink import family_of
+from swarmnet.worker.network.netlink.scanner import Urgency
 
 T = TypeVar("T")
 NODE, FAR, NODE_V6, FAR_V6 = "10.133.0.1", "10.133.0.2", "fd00:133::1", "fd00:133::2"
@@ -157,6 +161,33 @@ def test_a_dns_answer_allows_its_address(scene: Scene, lab: Lab, asked: str) -> 
         worker.run(resolvers.close())
 
 
+def test_a_dns_answer_waits_for_neither_a_pass_nor_a_scan(scene: Scene) -> None:
+    scene.apply("a.test:80/udp")
+    datapath, held, release = scene.worker.datapath, Barrier(3), Event()
+
+    def hold() -> None:
+        held.wait(TIMEOUT_S)
+        release.wait()
+
+    datapath.scanner.submit(Urgency.LOOKUP, hold)
+    with scene.worker.task_socket(scene.id) as client, ThreadPoolExecutor(1) as caller:
+        try:
+            caller.submit(scene.worker.run, datapath.run_in_sandbox(scene.id, hold))
+            held.wait(TIMEOUT_S)
+            with pytest.raises(PermissionError):
+                client.sendto(b"denied", (FAR, 80))
+            scene.resolve("a.test", FAR)
+            client.sendto(b"allowed", (FAR, 80))
+        finally:
+            release.set()
+
+
+def test_lookups_under_a_rule_leave_no_conntrack_entry(scene: Scene) -> None:
+    with scene.worker.task_socket(scene.id) as client:
+        client.sendto(b"a.test?", (RESOLVER_ADDRESS, 53))
+    assert RESOLVER_ADDRESS not in scene.inside(Path("/proc/thread-self/net/nf_conntrack").read_text)
+
+
 def test_a_connection_outlasts_enforcement_and_ends_with_its_rule(scene: Scene) -> None:
     scene.apply(mode=Mode.LEARN)
     scene.resolve("a.test", FAR)
@@ -236,8 +267,9 @@ def test_a_task_is_cut_off_while_its_policy_is_refused(scene: Scene) -> None:
     scene.apply(mode=Mode.OFF)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(libnftables, "run", refuse)
-        assert "egress policy: refused" in scene.apply(FAR)[scene.id]
+        scene.apply(FAR)  # a running task gets its first policy after the pass
         assert list(map(scene.passes, (NODE, NODE_V6))) == [False, False]
+        assert "egress policy: refused" in scene.apply(FAR)[scene.id]
     scene.worker.restart()
     assert scene.apply(FAR) == {}
     assert (scene.passes(FAR), scene.passes(NODE)) == (True, False)

@@ -411,6 +411,7 @@ def test_open_connection_to_a_retired_backend_is_reset(swarm: Swarm) -> None:
             port = MeshPort("tcp", PUBLISHED, TASK_PORT, remaining)
             two.apply(replace(state, sandboxes=(replace(mesh, ports=(port,)), *tasks)))
             two.run(two.datapath.reset_connections([retired]))
+            two.run(two.datapath.settled())
             client.sendall(b"x")
             with pytest.raises(ConnectionResetError):
                 client.recv(1)

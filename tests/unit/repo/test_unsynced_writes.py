@@ -7,7 +7,7 @@ ROOT = Path(__file__).parents[3]
 UNSYNCED = """
     network/paths/binding
     attach/records network/datapath/stop_record network/dns/saved_views network/ipsec/ledger
-    network/keys/epoch_pair_keys network/kvstore/memory network/nat/host_ports network/nat/host_ports
+    network/keys/epoch_pair_keys network/kvstore/memory network/nat/host_ports
     network/nat/open_containers network/netlink/conntrack_settings
     network/overlay/foreign network/paths/prober
     network/policy/task_names network/remote_endpoints network/remote_endpoints plugins/client

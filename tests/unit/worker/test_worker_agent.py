@@ -7,7 +7,6 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from pathlib import Path
@@ -65,16 +64,8 @@ class Kernel:
         self.leftovers: frozenset[str] = frozenset()
         self.with_clients: set[str] = set()
 
-    @asynccontextmanager
-    async def postponing_deletions(self) -> AsyncIterator[None]:
-        yield
-        self.delete_flows()
-
     async def reset_connections(self, backends) -> None:
         self.reset += backends
-
-    def delete_flows(self) -> None:
-        pass
 
     async def apply(self, desired: Desired) -> Report:
         if self.broken is not None:
@@ -441,14 +432,6 @@ async def test_gossip_gets_a_new_key_before_the_kernel(bench: Bench, monkeypatch
     rotating.keys[-1].CopyFrom(keys(NET, types.EPOCH_ROLE_CURRENT, types.EPOCH_ROLE_NEXT))
     await bench.after(rotating)
     assert calls == ["set_epochs", "apply"]
-
-
-async def test_dns_does_not_wait_for_conntrack(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls: list[str] = []
-    record_calls(monkeypatch, calls, bench.kernel, "apply", "delete_flows")
-    record_calls(monkeypatch, calls, bench.network, "_serve_dns")
-    await bench.after(assigned(task(NET)))
-    assert calls[:3] == ["apply", "_serve_dns", "delete_flows"]
 
 
 async def test_task_starts_after_its_interface_and_resolver_exist(

@@ -22,6 +22,7 @@ from swarmnet.core.network.datapath.interface import Interface
 INGRESS_LINK: Final = "eth0"
 """The routing mesh sandbox's interface on the ingress network, which is its first network."""
 _CACHED_CHANGES: Final = 64
+_UDP: Final = 17
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,20 +110,22 @@ class Change:
     @cached_property
     def withdrawn(self) -> frozenset[str]:
         """The backends that the changed frontends no longer use."""
-        return _backends(self.removed) - _backends(self.added)
+        return backends_of(self.removed) - backends_of(self.added)
 
     @cached_property
-    def involves_ipv6(self) -> bool:
-        """True if a changed virtual IP, or a backend of a changed mesh port, has an IPv6 address."""
-        ports, virtuals = self.removed.ports + self.added.ports, self.removed.virtuals + self.added.virtuals
-        return any(each.of_version(6) for each in ports) or any(":" in each.address for each in virtuals)
+    def gained(self) -> frozenset[str]:
+        """The backends that a changed frontend did not have before."""
+        return frozenset(target for _, target in _pairs(self.added) - _pairs(self.removed))
 
-    def affects_udp(self, destinations: Collection[str]) -> bool:
-        """Report whether a UDP port of the mesh changes, or a virtual IP among `destinations`."""
-        ports, virtuals = self.removed.ports + self.added.ports, self.removed.virtuals + self.added.virtuals
-        return any(each.protocol == "udp" for each in ports) or any(
-            e.address in destinations for e in virtuals
-        )
+    @cached_property
+    def newly_served(self) -> frozenset[str]:
+        """The virtual IPs that get their first backend."""
+        served = {each.address for each in self.removed.virtuals if each.targets}
+        return frozenset(e.address for e in self.added.virtuals if e.targets and e.address not in served)
+
+    @cached_property
+    def affects_udp_ports(self) -> bool:
+        return any(each.protocol == "udp" for each in self.removed.ports + self.added.ports)
 
 
 class ChangeCache:
@@ -168,6 +171,14 @@ class RetiredBackend(NamedTuple):
     """False if it was seen to stop in order, so that its host has most likely closed its connections."""
 
 
+class Route(NamedTuple):
+    """The address to which a flow was sent, and the one that it reaches. `protocol` is IP's number."""
+
+    protocol: int
+    frontend: str
+    backend: str
+
+
 class Flow(NamedTuple):
     """A UDP conntrack entry: sent to `destination`:`number`, answered from `reply_source`:`target`.
 
@@ -181,10 +192,20 @@ class Flow(NamedTuple):
     source_port: int = 0
     source: str = ""
 
+    @property
+    def route(self) -> Route:
+        return Route(_UDP, self.destination, self.reply_source)
 
-def _backends(balancer: Balancer) -> frozenset[str]:
+
+def backends_of(balancer: Balancer) -> frozenset[str]:
     lists = [each.targets for each in balancer.virtuals] + [each.targets for each in balancer.ports]
     return frozenset(target for each in lists for target in each)
+
+
+def _pairs(balancer: Balancer) -> set[tuple[object, str]]:
+    """Return each frontend with each of its backends."""
+    pairs: set[tuple[object, str]] = {(e.address, to) for e in balancer.virtuals for to in e.targets}
+    return pairs | {((e.protocol, e.number), to) for e in balancer.ports for to in e.targets}
 
 
 def _targets_by_frontend(balancer: Balancer) -> Mapping[object, frozenset[str]]:
@@ -197,6 +218,13 @@ def _targets_by_frontend(balancer: Balancer) -> Mapping[object, frozenset[str]]:
                 frontend = port.number, port.target, port.keep_client_address, version
                 targets_of[frontend] = frozenset(port.of_version(version))
     return targets_of
+
+
+def stale_route_test(balancer: Balancer) -> Callable[[Route], bool]:
+    """Return a predicate for the routes of translated UDP flows that a new flow cannot take."""
+    virtuals = {each.address: each.targets for each in balancer.virtuals}
+    of_ports = {target for each in balancer.ports if each.protocol == "udp" for target in each.targets}
+    return lambda route: route.backend not in virtuals.get(route.frontend, of_ports)
 
 
 def stale_flow_test(balancer: Balancer, before: Balancer) -> Callable[[Flow], bool]:

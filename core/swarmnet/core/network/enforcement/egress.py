@@ -20,6 +20,8 @@ from swarmnet.core.network import egress_policy
 from swarmnet.core.network.enforcement.resolved_names import Pair, in_turns, patterns_of
 from swarmnet.core.network.enforcement.rules import IP_PROTOCOLS
 from swarmnet.core.network.extra_hosts import host_pairs
+from swarmnet.core.network.firewall import lookups
+from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.policy import PROTOCOLS, Mode, covers, port_range
 from swarmnet.core.text.timestamps import stamp
 
@@ -183,6 +185,7 @@ class EgressTable:
 
     def install(self) -> Iterator[str]:
         """Yield the commands that create the tables."""
+        yield transaction(lookups.IN_TASKS)  # these tables turn on connection tracking
         yield f"add table {_TABLE}"
         for name in (*FLOW_SETS, SKIPPED):
             key = "nf_proto" if name == SKIPPED else f"ipv{name[-1]}_addr . inet_proto . inet_service"

@@ -110,6 +110,9 @@ class PolicyTable:
             if None in suspects or each.identity in suspects or each.sandbox in self._severed
         }
 
+    def has_local(self, sandbox: str, mac: str) -> bool:
+        return mac in self._local and mac in self._members and self._members[mac].sandbox == sandbox
+
     def sever(self, found: Mapping[str, frozenset[Severed]]) -> list[str]:
         """Return the nft commands that replace the severed connections of these sandboxes."""
         if not found:

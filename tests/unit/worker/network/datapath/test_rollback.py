@@ -16,6 +16,7 @@ from swarmnet.worker.network.datapath.writer import Writer
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.network.netlink.netlink import Netlink, NetlinkError
+from swarmnet.worker.network.netlink.scanner import Scanner
 
 LATER = 1 << 60
 
@@ -23,7 +24,7 @@ LATER = 1 << 60
 def test_repeated_rollback_notice_rereads_the_kernel_only_once(
     tmp_path: Path,
 ) -> None:
-    writer = Writer(tmp_path / "run", tmp_path / "state", Executor(), offload=False)
+    writer = Writer(tmp_path / "run", tmp_path / "state", Executor(), Scanner(), offload=False)
     writer.ledger = Ledger(tmp_path, tmp_path)
     writer.ipsec = Ipsec(None, writer.ledger, installing=nullcontext)
     writer._actual = Layout()

@@ -130,9 +130,8 @@ class Kernel:
             case DropForward(network):
                 self._drop_forwards(network, group, outcome)
             case Balance():
-                with self._balancers.updating():
-                    for step in group:
-                        self._balance(step, outcome)
+                for step in group:
+                    self._balance(step, outcome)
             case _:
                 for step in group:
                     self._execute_one(step, outcome)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from swarmnet.core.limits import RESOLVER_PORT
-from swarmnet.core.network.firewall.dns_capture import MARK
+from swarmnet.core.network.firewall.lookups import MARK
 from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.overlay.namespaces import in_namespace_at
 

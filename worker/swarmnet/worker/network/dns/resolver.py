@@ -28,6 +28,7 @@ from swarmnet.worker.network.dns.runtime_dns import Capture, RuntimeDns
 from swarmnet.worker.network.dns.saved_views import SavedViews, load
 from swarmnet.worker.network.dns.server import LIMITS, Server
 from swarmnet.worker.network.dns.upstream import Upstream
+from swarmnet.worker.network.netlink.scanner import Scanner
 
 log = structlog.get_logger()
 
@@ -76,6 +77,7 @@ class Resolvers:
         self._upstream: Upstream | None = None
         self._watcher: Poller | None = None
         """The thread that follows the DNS servers of other runtimes."""
+        self._scanner: Scanner | None = None
         self._servers: dict[str, Server] = {}
         self._served: _Versioned = {}
         self._failed: set[str] = set()
@@ -102,6 +104,9 @@ class Resolvers:
         watcher, self._watcher = self._watcher, None
         if watcher is not None:
             watcher.stop()
+        scanner, self._scanner = self._scanner, None
+        if scanner is not None:
+            await asyncio.to_thread(scanner.close)
         upstream, self._upstream = self._upstream, None
         if upstream is not None:
             upstream.poller.submit(upstream.close)
@@ -141,8 +146,10 @@ class Resolvers:
         server = self._servers[sandbox_id]
         try:
             if view.foreign:  # first, because queries for the runtime's names may be waiting
-                self._watcher = self._watcher or Poller()
-                runtime = RuntimeDns(sandbox_id, server.udp, view, self._watcher, self._capture)
+                self._watcher, self._scanner = self._watcher or Poller(), self._scanner or Scanner()
+                runtime = RuntimeDns(
+                    sandbox_id, server.udp, view, self._watcher, self._capture, scanner=self._scanner
+                )
                 server.forwarder.runtime = runtime
                 self._watcher.submit(partial(runtime.start, started := Future[None]()))
                 await asyncio.wrap_future(started)

@@ -14,6 +14,7 @@ from typing import Final
 import structlog
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
+from swarmnet.core.network.firewall.lookups import ALIASES
 from swarmnet.core.network.firewall.model import DSTNAT, Chain, Dnat, Rule, RuleSet
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.leases import Adapter
@@ -21,7 +22,7 @@ from swarmnet.worker.network.firewall.namespace_tables import FixedTable, refusa
 
 log = structlog.get_logger()
 
-_ALIASES: Final = IPv4Network("127.11.0.0/16")
+_ALIASES: Final = IPv4Network(ALIASES)
 
 
 def needs_alias(adapter: Adapter, interface: str) -> bool:

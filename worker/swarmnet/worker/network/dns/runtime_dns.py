@@ -14,10 +14,11 @@ import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import lru_cache, partial
 from ipaddress import ip_address, ip_interface
 from pathlib import Path
+from threading import Lock
 from time import monotonic, thread_time
 from typing import Final, TypeAlias
 
@@ -34,9 +35,9 @@ from swarmnet.worker.network.dns.poller import Poller
 from swarmnet.worker.network.firewall.namespace_tables import FixedTable, Ruleset
 from swarmnet.worker.network.nat import dns_redirect
 from swarmnet.worker.network.netlink import rtnetlink as rt
-from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.conntrack import delete_udp_flows
-from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, NETLINK_ROUTE, Netlink, family_of
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
+from swarmnet.worker.network.netlink.scanner import Scanner, Urgency
 
 log = structlog.get_logger()
 
@@ -64,8 +65,16 @@ class RuntimeDns:
     """
 
     def __init__(
-        self, sandbox_id: str, anchor: socket.socket, view: View, poller: Poller, capture: Capture
+        self,
+        sandbox_id: str,
+        anchor: socket.socket,
+        view: View,
+        poller: Poller,
+        capture: Capture,
+        *,
+        scanner: Scanner,
     ) -> None:
+        self._scanner, self._closing = scanner, Lock()
         self._set_capture = partial(capture, sandbox_id)
         self._id, self._anchor, self.zones, self.poller = sandbox_id, anchor, view.zones, poller
         self._is_docker = view.docker
@@ -73,7 +82,7 @@ class RuntimeDns:
         self._gateways: list[str] = []
         self._settled_at = 0.0
         self._captured_until: dict[str, float] = {}
-        self._captures = self._failed = False
+        self._captures, self._failed = Captured.NONE, False
         with beside(anchor):
             self._events = socket.socket(
                 socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_ROUTE
@@ -99,10 +108,11 @@ class RuntimeDns:
 
     def close(self, *, detached: bool) -> None:
         """Stop following. A `detached` container's queries return to its runtime at once."""
-        if detached and self._captures:
+        if detached and self._captures is not Captured.NONE:
             with suppress(OSError):
                 self._set_capture(Captured.NONE)
-        self.poller.close(self._events)
+        with self._closing:
+            self.poller.close(self._events)
 
     def _on_routes(self) -> None:
         began = thread_time()
@@ -126,7 +136,8 @@ class RuntimeDns:
     def _refresh(self) -> None:
         starting = monotonic() < self._settled_at
         try:
-            if starting or self._captures or self._failed:  # a restarted dockerd has new ports
+            # A restarted dockerd has new ports.
+            if starting or self._captures is not Captured.NONE or self._failed:
                 self._embedded = self._find_embedded(self._events)
             if self._embedded or self._is_docker:
                 self._capture(Captured.DOCKER, [RESOLVER_ADDRESS])
@@ -178,11 +189,12 @@ class RuntimeDns:
     def _capture(self, captured: Captured, addresses: Sequence[str]) -> None:
         for address in addresses:
             with beside(self._events):
-                if not (self._captures and _renew(address)):
+                if not (self._captures is captured and _renew(address)):
                     self._set_capture(captured)
-                    self._captures = True
+                    self._captures = captured
                     _renew(address)
-            if monotonic() >= self._captured_until.get(address, 0):
+            # Docker's queries are captured before conntrack, so none can keep an earlier translation.
+            if captured is Captured.PODMAN and monotonic() >= self._captured_until.get(address, 0):
                 self.poller.call_later(_REPLY_S, partial(self._recapture_flows, address))
             self._captured_until[address] = monotonic() + dns_capture.CAPTURE_S - _REPLY_S
 
@@ -193,18 +205,21 @@ class RuntimeDns:
             is_clients = flow.source_port < RESOLVER_PORT  # the worker's own queries use higher ports
             return is_clients and flow.destination == address and flow.target != RESOLVER_PORT
 
-        with suppress(OSError), beside(self._events):
-            netlink = Netlink(NETLINK_NETFILTER)
-            try:
-                delete_udp_flows(netlink, is_bypass, 53, keep_replies=True)
-            finally:
-                close_later(netlink)
+        def delete() -> None:
+            with suppress(OSError), ExitStack() as stack:
+                with self._closing:
+                    stack.enter_context(beside(self._events))
+                delete_udp_flows(is_bypass, [53], keep_replies=True)
+
+        self._scanner.submit(Urgency.TRAFFIC, delete)
 
 
 def set_capture(ruleset: Ruleset, captured: Captured) -> None:
     """Install or repair the table that captures a container's queries, or remove it. Raise OSError."""
     fallback = () if captured is Captured.PODMAN else dns_capture.UNTRACKED_QUERIES
-    table = FixedTable("DNS capture", dns_capture.capture_rules(), is_required=False, fallback=fallback)
+    table = FixedTable(
+        "DNS capture", dns_capture.capture_rules(captured), is_required=False, fallback=fallback
+    )
     if captured is Captured.NONE:
         ruleset.remove(table)
         return

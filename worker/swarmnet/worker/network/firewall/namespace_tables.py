@@ -4,7 +4,7 @@ Other modules declare what a namespace needs. This one writes it, compares it wi
 and reports that. A namespace whose required table is not in force has an error, so nothing starts or
 connects there, and the traffic that the table restricts is cut off until the table is back.
 
-All of this runs on the data path's thread.
+This runs on the data path's thread. Others may only `find` a ruleset, and read or `commit` under its lock.
 """
 
 from __future__ import annotations
@@ -12,10 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
-from functools import cache, lru_cache, partial
+from functools import cache, lru_cache, partial, wraps
+from threading import Lock, RLock
+from typing import Concatenate, ParamSpec, TypeVar
+from weakref import WeakValueDictionary
 
 import structlog
 
+from swarmnet.core.network.firewall import lookups
 from swarmnet.core.network.firewall.model import Rule, RuleSet
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.worker.network.firewall import libnftables, tables, xtables
@@ -25,6 +29,9 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Message, 
 from swarmnet.worker.network.overlay.namespaces import Namespaces, in_temporary_namespace
 
 log = structlog.get_logger()
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +76,15 @@ class _Owned:
     fallback_entries: list[bytes] | None = None
 
 
+def _locked(method: Callable[Concatenate[Ruleset, P], T]) -> Callable[Concatenate[Ruleset, P], T]:
+    @wraps(method)
+    def call(ruleset: Ruleset, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with ruleset.lock:
+            return method(ruleset, *args, **kwargs)
+
+    return call
+
+
 class Ruleset:
     """The nftables of one namespace, which `entered` moves the calling thread into."""
 
@@ -76,7 +92,10 @@ class Ruleset:
         self,
         entered: Callable[[], AbstractContextManager[None]] = nullcontext,
         on_repair: Callable[[str], None] = lambda _: None,
+        lock: RLock | None = None,
     ) -> None:
+        self.lock = lock or RLock()
+        """Guards the socket, and keeps the tables in step with their modules' state."""
         self.entered, self._on_repair = entered, on_repair
         self._socket: Netlink | None = None
         self._owned: dict[str, _Owned] = {}
@@ -91,6 +110,7 @@ class Ruleset:
                 self._socket = Netlink(NETLINK_NETFILTER)
         return self._socket
 
+    @_locked
     def run(self, commands: str) -> None:
         """Run nft commands as one transaction. Raise OSError if it is refused."""
         if self._owned:
@@ -100,22 +120,26 @@ class Ruleset:
         if self._owned:  # a transaction that changes nothing is not counted
             self._generation = min(self._current_generation(), self._generation + 1)
 
+    @_locked
     def commit(self, messages: Sequence[Message]) -> None:
         """Change set elements in one transaction, which must change something. Raise OSError."""
         if messages:
             nft_sets.commit(self.netlink, messages)
             self._generation += 1
 
+    @_locked
     def own(self, table: LiveTable) -> None:
         """Take charge of a table that has just been installed in full."""
         self._succeed(table)
 
+    @_locked
     def doubt(self) -> None:
         """Have the next repair compare all tables, although no other program has written."""
         self._generation = -1
         for each in self._owned.values():
             each.is_verified = False
 
+    @_locked
     def remove_stray_chains(self) -> None:
         """Delete the empty chains that drop all packets, which reinstalling the rules leaves in place."""
         self.commit(tables.stray_chain_deletions(self.netlink))
@@ -139,6 +163,7 @@ class Ruleset:
         """Return the errors of the required tables."""
         return "; ".join(e.error for e in self._owned.values() if e.error and _is_required(e.table))
 
+    @_locked
     def put(self, table: FixedTable) -> None:
         """Install a table, unless it is there already. A failure is recorded, not raised."""
         owned = self._owned.get(table.kind)
@@ -149,6 +174,7 @@ class Ruleset:
         except OSError as error:
             self.fail(table, error)
 
+    @_locked
     def remove(self, table: FixedTable) -> None:
         """Delete a table, which a previous worker may have installed."""
         name = table.rules.name
@@ -160,12 +186,14 @@ class Ruleset:
         self._cut_off(table, is_cut=False)
         self.disown(table.kind)
 
+    @_locked
     def disown(self, kind: str) -> None:
         """Stop repairing a table, and leave it as it is."""
         self._owned.pop(kind, None)
         if not self._owned:
             self.close()
 
+    @_locked
     def repair(self) -> None:
         """Reinstall each table that differs or has failed. Read nothing unless another program wrote."""
         for owned in list(self._owned.values()):
@@ -186,6 +214,7 @@ class Ruleset:
     def fixed_tables(self) -> list[FixedTable]:
         return [each.table for each in self._owned.values() if isinstance(each.table, FixedTable)]
 
+    @_locked
     def close(self) -> None:
         """Give up all tables, which stay in force. An open socket would keep the namespace alive."""
         self._owned.clear()
@@ -259,12 +288,21 @@ class NamespaceTables:
         self._namespaces, self._on_repair = namespaces, on_repair
         self._rulesets: dict[str, Ruleset] = {}
         self._declared: dict[str, Sequence[FixedTable]] = {}
+        self._locks, self._locks_lock = WeakValueDictionary[str, RLock](), Lock()
         namespaces.on_leave = self._leave
+
+    def lock_of(self, name: str) -> RLock:
+        """Return the lock that all rulesets of this name have. Any thread may call it."""
+        with self._locks_lock:
+            return self._locks.setdefault(name, RLock())
+
+    def find(self, name: str) -> Ruleset | None:
+        return self._rulesets.get(name)
 
     def of(self, name: str) -> Ruleset:
         if name not in self._rulesets:
             entered = partial(self._namespaces.entered, name)
-            self._rulesets[name] = Ruleset(entered, partial(self._on_repair, name))
+            self._rulesets[name] = Ruleset(entered, partial(self._on_repair, name), self.lock_of(name))
         return self._rulesets[name]
 
     def declare(self, wanted: Mapping[str, Sequence[FixedTable]]) -> None:
@@ -307,6 +345,7 @@ class NamespaceTables:
         if self._namespaces.is_adopted(name) and self._namespaces.exists(name):
             for table in ruleset.fixed_tables():
                 ruleset.remove(table)
+            ruleset.remove(FixedTable("lookups", lookups.IN_CONTAINERS))  # it would hide Docker's resolver
         ruleset.close()
 
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 import ctypes
 import socket
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
 from functools import lru_cache
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -20,13 +20,15 @@ from typing import Final, NamedTuple, Protocol
 
 import structlog
 
-from swarmnet.core.network.datapath.balancing import Balancer, Change, ReturnPath
+from swarmnet.core.network.datapath.balancing import Balancer, Change, Flow, ReturnPath, Route
 from swarmnet.core.network.firewall.balancer import MARKER, RETURN_MARKS, list_rules, zone_rules
 from swarmnet.core.network.firewall.model import (
     PROTOCOL_NUMBERS,
     Action,
+    Chain,
     Dnat,
     Rule,
+    RuleSet,
     SetMark,
     Unsupported,
     require_supported,
@@ -52,6 +54,7 @@ _STATISTIC: Final = struct.Struct("=HHI16x")
 _CERTAIN: Final = 1 << 31
 _PORTS: Final = struct.Struct("=HHHH8x")
 """struct xt_tcp or xt_udp: the source port range, then the destination port range."""
+_ALL_PORTS: Final = 0, 0xFFFF
 _TO_LOCAL: Final = struct.pack("=HHI", 0, 1 << 2, 0)
 """The addrtype match, revision 1, for a destination of type RTN_LOCAL."""
 _ALL_BITS: Final = 0xFFFFFFFF
@@ -72,9 +75,12 @@ _MATCHES: Final = {
     "protocol": str,
     "port": int,
     "source": str,
+    "source_port": tuple,
     "mark": int,
 }
 """The matches that `encode` supports, with the type of value that each may have."""
+_UNTRANSLATED_UDP: Final = Rule(Chain("output", "nat"), "accept", protocol="udp")
+"""The last rule of a balancer, which only counts."""
 
 
 class Family(NamedTuple):
@@ -142,24 +148,33 @@ class XtablesNat:
     def __init__(self, namespace: _Namespace, _restore: Callable[[], None]) -> None:
         self._entered = namespace.entered
         self._written: dict[str, list[bytes]] = {}
+        self.lookups: RuleSet | None = None
+        self.usage = RuleCounters(self._entered)
 
     def install(self, balancer: Balancer, everything: Change) -> None:
         with self._entered():
-            self._written = {"nat": replace("nat", _encode_balancer(balancer), MARKER)}
+            entries, counts = _replace("nat", _encode_balancer(balancer), MARKER)
+            self.usage.note(self._written.get("nat", ()), counts)
+            self._written = {"nat": entries}
             if (path := balancer.return_path) is not None and path.ports:
                 self._install_zones(path)
                 self._written["mangle"] = replace("mangle", encode(RETURN_MARKS.rules))
+            elif self.lookups is not None and "mangle" not in IPV4.used_tables():  # or zones are in use
+                with suppress(OSError):  # lookups are then tracked
+                    self._written["raw"] = replace("raw", encode(self._untracked()))
 
     def _install_zones(self, path: ReturnPath) -> None:
         tables = IPV4.used_tables()
         if "mangle" in tables and "raw" not in tables:
             return  # zones would break the open connections that release 0.3.0 tracked without them
+        zones = (each for each in zone_rules(path).rules if each.ip_version() != 6)
         try:
-            self._written["raw"] = replace(
-                "raw", encode(e for e in zone_rules(path).rules if e.ip_version() != 6)
-            )
+            self._written["raw"] = replace("raw", encode((*zones, *self._untracked())))
         except OSError as error:
             _warn_without_zones(str(error))
+
+    def _untracked(self) -> tuple[Rule, ...]:
+        return self.lookups.rules if self.lookups is not None else ()
 
     def update(self, before: Balancer, after: Balancer, change: Change) -> None:
         self.install(after, change)  # a table can only be replaced as a whole
@@ -172,11 +187,59 @@ class XtablesNat:
         with self._entered():
             return chain_names("nat")
 
-    def udp_flow_count(self) -> int | None:
-        return None
-
     def close(self) -> None:
         pass
+
+
+class RuleCounters:
+    """The iptables implementation of `stale_flows.Usage`: a NAT rule counts the flows that it has taken.
+
+    Counters tell no protocol, and are lost when a table is replaced. So each worker starts incomplete.
+    """
+
+    def __init__(self, entered: Callable[[], AbstractContextManager[None]]) -> None:
+        self._entered = entered
+        self._routes: set[Route] = set()
+        self._unlisted: set[str] = set()
+        self._has_untranslated_udp = self._is_complete = False
+
+    def note(self, entries: Sequence[bytes], counts: Sequence[int]) -> None:
+        """Take the packet counts of the nat table's entries."""
+        if len(entries) != len(counts):  # they are another program's, or a previous worker's
+            self._is_complete = False
+            return
+        for entry in (each for each, count in zip(entries, counts, strict=True) if count):
+            _, to, *_, protocol, _, _ = _IP.unpack_from(entry)
+            target = entry[_ENTRY.unpack_from(entry)[2] :]
+            if _EXTENSION.unpack_from(target)[1].rstrip(b"\0") != b"DNAT":
+                self._has_untranslated_udp |= protocol == socket.IPPROTO_UDP
+            elif not (protocol and any(to)):  # only redirects, such as that of DNS, match both
+                ends = socket.inet_ntoa(to), socket.inet_ntoa(_NAT.unpack_from(target, _EXTENSION.size)[2])
+                protocols = (protocol,) if protocol else (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
+                self._routes.update(Route(each, *ends) for each in protocols)
+
+    def routes(self) -> set[Route] | None:
+        with self._entered():
+            entries = list(IPV4.entries("nat"))
+        self.note(entries, [_ENTRY.unpack_from(each)[-2] for each in entries])
+        return set(self._routes) if self._is_complete else None
+
+    def flows(self) -> list[Flow]:
+        return []
+
+    def has_unlisted(self, destinations: Collection[str]) -> bool:
+        known = self._unlisted | {each.backend for each in self._routes}
+        return bool(destinations) and (self._has_untranslated_udp or not known.isdisjoint(destinations))
+
+    def forget(self, routes: Collection[Route]) -> None:
+        self._routes.difference_update(routes)
+
+    def clear(self) -> bool:
+        return True
+
+    def complete(self, routes: Iterable[Route], unlisted: Iterable[str]) -> None:
+        self._routes.update(routes)
+        self._unlisted, self._is_complete = set(unlisted), True
 
 
 def chain_names(table: str) -> list[str]:
@@ -196,7 +259,7 @@ def _warn_without_zones(reason: str) -> None:
 
 @lru_cache(maxsize=8)
 def _encode_balancer(balancer: Balancer) -> dict[int, list[bytes]]:
-    return encode(list_rules(balancer))
+    return encode((*list_rules(balancer), _UNTRANSLATED_UDP))
 
 
 def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") -> list[bytes]:
@@ -204,6 +267,11 @@ def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") ->
 
     Return its entries.
     """
+    return _replace(name, rules, chain)[0]
+
+
+def _replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str) -> tuple[list[bytes], list[int]]:
+    """Return the new entries, and the last packet counts of the old ones."""
     entries: list[bytes] = []
     first, last = [0] * 5, [0] * 5
     for hook in _HOOKS[name]:
@@ -222,7 +290,7 @@ def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") ->
     head = _PUT.pack(name.encode(), *sizes, *first, *last, old_count, ctypes.addressof(counters))
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
         raw.setsockopt(socket.IPPROTO_IP, _REPLACE, head + content)
-    return entries
+    return entries, [packets for packets, _ in struct.iter_unpack("=QQ", counters.raw)]
 
 
 def encode(rules: Iterable[Rule]) -> dict[int, list[bytes]]:
@@ -231,6 +299,7 @@ def encode(rules: Iterable[Rule]) -> dict[int, list[bytes]]:
     for rule in rules:
         matches = require_supported(rule, _MATCHES)
         plain = all(isinstance(value, _MATCHES[name]) for name, value in matches.items())
+        plain &= len(rule.source_port or ()) <= 1
         if not plain or rule.chain.table == "filter" or rule.ip_version() == 6:
             raise Unsupported(f"cannot encode {rule} as an IPv4 NAT rule for iptables-legacy")
         encoded = (_entry(target, sample, **matches) for sample, target in _targets(rule.action))
@@ -271,6 +340,7 @@ def _entry(
     protocol: str = "",
     port: int = 0,
     source: str = "",
+    source_port: tuple[int, ...] = (),
     mark: int | None = None,
 ) -> bytes:
     (of, of_mask), (to, mask) = _with_mask(source), _with_mask(destination)
@@ -279,7 +349,10 @@ def _entry(
     address = _IP.pack(of, to, of_mask, mask, in_link.encode(), link_mask, number, 0, 0)
     matches = _extension("addrtype", _TO_LOCAL, 1) if to_local else b""
     matches += _extension("mark", struct.pack("=II8x", mark, _ALL_BITS), 1) if mark is not None else b""
-    matches += (_extension(protocol, _PORTS.pack(0, 0xFFFF, port, port)) if port else b"") + sample
+    if port or source_port:
+        of_sender = source_port * 2 or _ALL_PORTS
+        matches += _extension(protocol, _PORTS.pack(*of_sender, *((port, port) if port else _ALL_PORTS)))
+    matches += sample
     target_at = _ENTRY.size + len(matches)
     return _ENTRY.pack(address, 0, target_at, target_at + len(target), 0, 0, 0) + matches + target
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -12,8 +12,10 @@ _TABLES: Final = Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/
 _COUNTERS: Final = Path("/proc/thread-self/net/snmp")
 
 
-def may_be_connected(addresses: Iterable[str]) -> bool:
+def may_be_connected(addresses: Collection[str]) -> bool:
     """Report whether an open TCP socket in the calling thread's namespace may have one of these peers."""
+    if not addresses:
+        return False
     names, values = (each.split() for each in _COUNTERS.read_text().splitlines() if each.startswith("Tcp:"))
     if any(values[names.index(each)] == "0" for each in ("ActiveOpens", "CurrEstab")):
         return False  # listing the sockets walks the whole host's hash table

@@ -8,33 +8,31 @@ swarm, a host process or another program's NAT rule already uses it.
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import astuple
-from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.core.limits import ESP_IN_UDP_PORT, GOSSIP_PORT
-from swarmnet.core.network.datapath.balancing import Flow, HostPort
+from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.datapath.ports import is_published_on, reserved_port_use, share_addresses
+from swarmnet.core.network.datapath.ports import reserved_port_use, share_addresses
 from swarmnet.core.network.datapath.steered import Steered, steered_of
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
+from swarmnet.worker.network.nat.port_flows import PortFlows, Targets
 from swarmnet.worker.network.nat.port_owners import forwarded_ports, is_taken
 from swarmnet.worker.network.nat.relays import Relays
-from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, delete_udp_flows_from
-from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, NETLINK_ROUTE, Netlink
-from swarmnet.worker.network.netlink.rtnetlink import list_addresses
+from swarmnet.worker.network.netlink.scanner import Scanner
 
 log = structlog.get_logger()
 
@@ -48,18 +46,19 @@ Claim = tuple[str, HostPort]
 class HostPorts:
     """The host's published ports. Their firewall rules exist only while there is at least one.
 
-    The file `memory` records them for the next worker process. `run` runs a function on the data path's
-    thread.
+    The file `memory` records them for the next worker process, along with former ones whose UDP flows the
+    `scanner` has yet to delete.
     """
 
-    def __init__(self, memory: Path, run: Callable[..., Awaitable[Any]]) -> None:
+    def __init__(self, memory: Path, scanner: Scanner) -> None:
         self.firewall: Firewall | None = None
         self.unpublished: Mapping[str, str] = {}
         """The error of each sandbox whose ports are not published, by ID."""
         self._relays = Relays()
         self._memory = memory
-        self._run = run
         self._known = _load(memory)
+        self._flows = PortFlows(scanner, self._known)
+        self._saved: AbstractSet[PortForward] | None = None
         self._done: object = None
         """The inputs of the rules that this process last installed, or None."""
         self._tunnels = "", Steered()
@@ -108,6 +107,10 @@ class HostPorts:
                 )
             else:
                 self._reported.pop(port, None)
+        if self._done is not None:
+            self._flows.retry()
+            with suppress(OSError):  # the next worker then only checks more flows
+                self._save(self._known)
         self._foreign_nat = None
         notices, self._notices = self._notices, []
         return notices
@@ -126,6 +129,8 @@ class HostPorts:
         """Unpublish all ports, including those that a previous worker left."""
         await self.close()
         await self._publish((), gateway, frozenset())
+        await self._flows.deleted()
+        self._save(())
 
     async def _forwarded_by_others(self, desired: Desired) -> AbstractSet[Port]:
         """Return the newly requested ports that other programs' NAT rules forward.
@@ -215,27 +220,29 @@ class HostPorts:
         The ports are saved to disk first, so that a worker that restarts after a crash can unpublish them.
         """
         wanted = forwards, gateway.subnets, self._relays.with_sources(), self._tunnels
-        if self._done != wanted and (forwards or self._memory.exists()):
-            either = {*self._known, *forwards}
-            replace_file(self._memory, _encode(either), durable=False)
+        targets = Targets(forwards, gateway.subnets, sandboxes, *self._tunnels)
+        has_rules = self._known or (self._done is None and self._memory.exists())
+        if self._done != wanted and (forwards or has_rules):
+            self._save((*self._known, *forwards))
+            self._flows.hold()
             await self._program(forwards, gateway)
-            changed = {each.number for each in either if each.protocol == "udp"}
-            subnets = tuple(map(ip_network, gateway.subnets))
-            await self._run(
-                _delete_stale_flows,
-                forwards,
-                changed,
-                lambda of: _is_gone(of, subnets, sandboxes),
-                *self._tunnels,
-            )
-            if forwards:
-                replace_file(self._memory, _encode(forwards), durable=False)
-            else:
-                self._memory.unlink()
+            self._flows.follow(targets)
+            self._save(forwards)
             log.info("published ports", ports=[f"{each.number}/{each.protocol}" for each in forwards])
             if forwards:
                 _set_route_localnet(True)  # the rule that blocks it for sandboxes is now installed
+        else:
+            self._flows.follow(targets)
         self._known, self._done = forwards, wanted
+
+    def _save(self, forwards: Iterable[PortForward]) -> None:
+        if (recorded := {*forwards, *self._flows.unfinished()}) == self._saved:
+            return
+        if recorded:
+            replace_file(self._memory, _encode(recorded), durable=False)
+        else:
+            self._memory.unlink(missing_ok=True)
+        self._saved = recorded
 
     async def _program(self, forwards: tuple[PortForward, ...], gateway: EgressGateway) -> None:
         (address, steered), relayed = self._tunnels, self._relays.with_sources()
@@ -278,46 +285,6 @@ def _wanted(
                 yield PortForward(
                     port.protocol, port.number, address, port.target, port.host_ip, port.allow_from, overrides
                 )
-
-
-def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], sandboxes: AbstractSet[str]) -> bool:
-    """Report whether `address` is an egress address that no sandbox has any more."""
-    return address not in sandboxes and any(ip_address(address) in each for each in subnets)
-
-
-def _delete_stale_flows(
-    forwards: Iterable[PortForward],
-    numbers: Iterable[int],
-    is_gone: Callable[[str], bool],
-    address: str,
-    steered: Steered,
-) -> None:
-    """Delete the conntrack entries of UDP ports that point to an old target or a removed sandbox.
-
-    `address` is the data path address.
-    """
-    ends = {(each.number, ":" in each.address): each for each in forwards if each.protocol == "udp"}
-    with closing(Netlink(NETLINK_ROUTE)) as netlink:
-        listed = (*list_addresses(netlink), *list_addresses(netlink, link_local=True)) if ends else ()
-    own = {each.address.partition("/")[0] for each in listed}
-
-    def is_stale(flow: Flow) -> bool:
-        """Report whether a UDP flow's NAT translation differs from the one that a new flow would get."""
-        reply_source = flow.reply_source, flow.target
-        is_local = flow.destination in own or flow.destination.startswith("127.")
-        if not is_local and flow.reply_source == flow.destination:
-            return False  # it goes to the same port of another host
-        end = ends.get((flow.number, ":" in flow.destination))
-        to_tunnels = (flow.destination, flow.number) == (address, ESP_IN_UDP_PORT)
-        is_tunnel = to_tunnels and steered.takes(flow.source, flow.source_port)
-        if end is not None and not is_tunnel and is_published_on(end.host_ip, flow.destination):
-            return reply_source != (end.address, end.target)
-        return reply_source != (flow.destination, flow.number)
-
-    with closing(Netlink(NETLINK_NETFILTER)) as netlink:
-        for number in numbers:
-            delete_udp_flows(netlink, is_stale, number)
-            delete_udp_flows_from(netlink, is_gone, number)
 
 
 def _set_route_localnet(enabled: bool) -> None:

@@ -5,33 +5,34 @@ Constants are from linux/netfilter/nf_tables.h.
 
 from __future__ import annotations
 
+import errno
 import struct
 from collections.abc import Callable
-from functools import lru_cache
+from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Final
 
 import structlog
 
 from swarmnet.core.network.datapath.balancing import Balancer, Change
-from swarmnet.core.network.firewall import backend_maps
+from swarmnet.core.network.firewall import backend_maps, usage
 from swarmnet.core.network.firewall.backend_maps import BackendMap
 from swarmnet.core.network.firewall.balancer import (
     RETURN_MARKS,
     TABLE,
-    UDP_COUNTER,
-    UDP_COUNTER_NAME,
     ZONE_TABLE,
     map_rules,
     zone_rules,
 )
+from swarmnet.core.network.firewall.model import RuleSet
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.firewall.quotas import sandbox_udp_timeouts
 from swarmnet.worker.network.firewall.namespace_tables import LiveTable, Ruleset
+from swarmnet.worker.network.nat.usage_sets import UsageSets
 from swarmnet.worker.network.netlink import conntrack_settings, nft_sets
 from swarmnet.worker.network.netlink.netlink import (
     Message,
     NetlinkError,
-    attribute,
     attributes,
     string,
     text,
@@ -42,17 +43,11 @@ log = structlog.get_logger()
 _KIND: Final = "load balancer of a container"
 _ZONED: Final = "zoned"
 """An empty chain beside the return marks, which tells a deleted zone table from one that never existed."""
-_GET_CHAIN, _GET_SET, _GET_OBJECT = (10 << 8 | each for each in (4, 10, 19))
+_GET_CHAIN, _GET_SET = (10 << 8 | each for each in (4, 10))
 _INET: Final = struct.pack("=BBH", nft_sets.INET, 0, 0)
 _TABLE_NAME, _SET_NAME, _CHAIN_NAME = 1, 2, 3
-_OBJECT_NAME, _OBJECT_TYPE, _OBJECT_DATA = 2, 3, 4
-_COUNTER, _PACKETS = 1, 2
-_UDP_COUNTER: Final = (
-    _INET
-    + text(_TABLE_NAME, UDP_COUNTER.name)
-    + text(_OBJECT_NAME, UDP_COUNTER_NAME)
-    + attribute(_OBJECT_TYPE, _COUNTER.to_bytes(4, "big"))
-)
+_FORMER_TABLE: Final = "inet swarmnet-counts"
+"""Where releases up to 0.7.0 counted UDP flows."""
 
 
 class NftablesNat:
@@ -68,6 +63,8 @@ class NftablesNat:
         self._capacities: dict[BackendMap, int] = {}
         self._udp_timeouts = sandbox_udp_timeouts(conntrack_settings.table_size())
         self._uses_zones = True
+        self.lookups: RuleSet | None = None
+        self.usage = UsageSets(ruleset)
 
     def install(self, balancer: Balancer, everything: Change) -> None:
         needed, elements = _encode(everything)
@@ -75,16 +72,21 @@ class NftablesNat:
         tables = {string(each, _TABLE_NAME) for each in self._list(_GET_CHAIN)}
         # Release 0.3.0 tracked kept connections without zones. Adding zones would break the open ones.
         self._uses_zones = RETURN_MARKS.name not in tables or ZONE_TABLE in tables or _ZONED in self.names()
+        # Flows from before the usage sets are missing from them.
+        has_unrecorded = TABLE in tables and not self.usage.has_its_rules()
         try:
             if TABLE in tables:  # its rules are in use until the new ones have their backends
                 self._declare_maps()
                 ruleset.commit([*(each.flush() for each in self._named_sets()), *elements])
-            self._put_all_rules(ruleset, balancer)
+            self.usage.exist = self._put_all_rules(ruleset, balancer, has_unrecorded=has_unrecorded)
         except OSError:
             if not tables:
                 raise
-            self._put_all_rules(ruleset, balancer, recreate=True)  # a chain or map has another definition
+            # A chain or map has another definition.
+            self.usage.exist = self._put_all_rules(ruleset, balancer, has_unrecorded=True, recreate=True)
             tables.clear()
+        if self.usage.exist and TABLE not in tables and not self._tracks_nothing():
+            ruleset.run(usage.MARK_INCOMPLETE)
         if TABLE not in tables:
             ruleset.commit(elements)
         if tables:
@@ -112,12 +114,9 @@ class NftablesNat:
     def names(self) -> list[str]:
         return [string(chain, _CHAIN_NAME) for chain in self._list(_GET_CHAIN)]
 
-    def udp_flow_count(self) -> int | None:
-        try:
-            (answer,) = self._ruleset.netlink.ask(_GET_OBJECT, _UDP_COUNTER)
-        except NetlinkError:
-            return None
-        return int.from_bytes(attributes(attributes(answer[4:])[_OBJECT_DATA])[_PACKETS], "big")
+    def _tracks_nothing(self) -> bool:
+        with self._ruleset.entered():
+            return conntrack_settings.is_empty()
 
     def close(self) -> None:
         self._ruleset.disown(_KIND)
@@ -129,19 +128,33 @@ class NftablesNat:
 
     def _rules(self, balancer: Balancer, *, recreate: bool = False) -> str:
         """Return the commands that replace the rules. The maps keep their elements, unless `recreate`."""
-        rule_sets = [UDP_COUNTER, map_rules(balancer, self._capacities, via_priority=self._via_priority)]
+        rule_sets = [map_rules(balancer, self._capacities, via_priority=self._via_priority)]
         if balancer.has_return_path:
             rule_sets.append(RETURN_MARKS)
         return "".join(transaction(each, recreate=recreate) for each in rule_sets)
 
-    def _put_all_rules(self, ruleset: Ruleset, balancer: Balancer, *, recreate: bool = False) -> None:
-        """Replace the rules, with those for UDP timeouts if possible."""
-        commands = self._rules(balancer, recreate=recreate)
-        try:
-            timeouts = transaction(self._udp_timeouts, recreate=recreate)
-            self._run_with_zones(ruleset, commands + timeouts, balancer, recreate=recreate)
-        except OSError:  # the kernel lacks them, or NAT too, which the next call shows
-            self._run_with_zones(ruleset, commands, balancer, recreate=recreate)
+    def _put_all_rules(
+        self, ruleset: Ruleset, balancer: Balancer, *, has_unrecorded: bool = False, recreate: bool = False
+    ) -> bool:
+        """Replace the rules, with the optional ones that the kernel has. Report whether usage is recorded."""
+        render = partial(transaction, recreate=recreate)
+        required = self._rules(balancer, recreate=recreate)
+        required += f"add table {_FORMER_TABLE}\ndelete table {_FORMER_TABLE}\n"
+        recording = render(usage.RULES) + usage.MARK_INCOMPLETE * has_unrecorded
+        recording += render(self.lookups) if self.lookups is not None else ""
+        for optional in (recording + render(self._udp_timeouts), recording):
+            with suppress(OSError):  # the kernel lacks them, or NAT too, which the last call shows
+                self._run_with_zones(ruleset, required + optional, balancer, recreate=recreate)
+                return True
+        if not recreate and self._has_table(ruleset, usage.TABLE):
+            raise OSError(errno.EEXIST, "the usage sets have another definition")
+        self._run_with_zones(ruleset, required, balancer, recreate=recreate)
+        return False
+
+    @staticmethod
+    def _has_table(ruleset: Ruleset, name: str) -> bool:
+        chains = (attributes(each[4:]) for each in ruleset.netlink.dump(_GET_CHAIN, _INET))
+        return any(string(each, _TABLE_NAME) == name for each in chains)
 
     def _run_with_zones(
         self, ruleset: Ruleset, commands: str, balancer: Balancer, *, recreate: bool = False

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Final
 
 from swarmnet.host.system.libc import CLONE_NEWNET, setns
-from swarmnet.worker.network.netlink.netlink import Netlink
+from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 
 _closing: Final = ThreadPoolExecutor(
     1,
@@ -23,3 +25,13 @@ A thread starts in its creator's namespace, and would keep that alive.
 def close_later(netlink: Netlink) -> None:
     """Close a netfilter socket without waiting for it."""
     _closing.submit(netlink.close)
+
+
+@contextmanager
+def netfilter_socket() -> Iterator[Netlink]:
+    """Open a netfilter socket in the calling thread's namespace for the context."""
+    netlink = Netlink(NETLINK_NETFILTER)
+    try:
+        yield netlink
+    finally:
+        close_later(netlink)

@@ -1,6 +1,6 @@
 """A netlink client (RFC 3549, linux/netlink.h) that sends many requests per system call, with an errno each.
 
-All calls block briefly, and belong on the data path's thread.
+All calls block, and so do not belong on the event loop.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import errno as _errno
 import os
 import socket
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv6Address
 from typing import Final
@@ -204,6 +204,27 @@ class Netlink:
             if objects is not None:
                 return objects
         raise NetlinkError(_errno.EBUSY, "cannot list kernel objects: they kept changing during the dump")
+
+    def stream(self, kind: int, body: bytes, wanted: Callable[[bytes], object]) -> Iterator[memoryview]:
+        """Yield the objects of a dump that is too large to hold, and in which `wanted` finds something.
+
+        Objects can be missed or repeated if they change meanwhile. Nothing else may use the socket.
+        """
+        self._sequence += 1
+        self._socket.send(_HEADER.pack(16 + len(body), kind, REQUEST | _DUMP, self._sequence, 0) + body)
+        while True:
+            datagram = self._socket.recv(1 << 16)
+            # The end of a dump is a last message of 20 bytes.
+            kinds = {_HEADER.unpack_from(datagram, at)[1] for at in (0, len(datagram) - 20)}
+            if kinds.isdisjoint((_MESSAGE_ERROR, _MESSAGE_DONE)) and not wanted(datagram):
+                continue
+            for answer, _, _, _, payload in messages_of(memoryview(datagram)):
+                if answer in (_MESSAGE_ERROR, _MESSAGE_DONE):
+                    if (error := _parse_error(0, payload)) is not None:
+                        raise error
+                    return
+                if wanted(bytes(payload)):
+                    yield payload
 
     def _call(self, messages: Sequence[Message], unanswered: int = 0) -> list[NetlinkError | None]:
         """Send messages in one system call, and return None or the error for each.

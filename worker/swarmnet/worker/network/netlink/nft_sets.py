@@ -13,6 +13,7 @@ from swarmnet.worker.network.netlink.netlink import (
     CREATE,
     Message,
     Netlink,
+    NetlinkError,
     attribute,
     attributes,
     nested,
@@ -54,6 +55,20 @@ class NftSet(NamedTuple):
         """Return the encoded elements in the kernel, sorted. Raise OSError."""
         parts = (attributes(each[4:])[_ELEMENTS] for each in netlink.dump(_GET, self._header()))
         return sorted({bytes(part[start:end]) for part in parts for _, start, end in walk(part)})
+
+    def keys(self, netlink: Netlink) -> list[bytes]:
+        """Return the keys of the elements in the kernel. Raise OSError."""
+        return [bytes(attributes(attributes(memoryview(e))[_KEY])[_VALUE]) for e in self.elements(netlink)]
+
+    def has(self, netlink: Netlink, key: bytes) -> bool:
+        """Report whether the set has an element, without listing it. Raise OSError."""
+        try:
+            netlink.ask(_GET, self._header() + nested(_ELEMENTS, _element(key)))
+        except NetlinkError as error:
+            if error.missing:
+                return False
+            raise
+        return True
 
     def _header(self) -> bytes:
         return struct.pack("=B3x", self.family) + text(_TABLE, self.table) + text(_SET, self.name)

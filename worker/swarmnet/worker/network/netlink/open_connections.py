@@ -15,11 +15,9 @@ from contextlib import suppress
 from typing import Final, NamedTuple, TypeAlias
 
 from swarmnet.worker.network.netlink import conntrack as ct
-from swarmnet.worker.network.netlink.closing import close_later
 from swarmnet.worker.network.netlink.netlink import (
     CREATE,
     EXCL,
-    NETLINK_NETFILTER,
     Message,
     Netlink,
     NetlinkError,
@@ -47,25 +45,21 @@ class Connection(NamedTuple):
     timeout: bytes
 
 
-class HostConnections:
-    """A snapshot of the calling thread's conntrack table. Taking it is slow, and raises OSError."""
+def connections_of(addresses: Collection[bytes]) -> dict[bytes, list[Connection]]:
+    """Return the open connections from and to each packed address, in one walk. Raise OSError."""
+    found: dict[bytes, list[Connection]] = {each: [] for each in addresses}
+    for entry in ct.walk(mentioning=addresses):
+        for own, each in _connections(attributes(entry[4:])):
+            if own in found:
+                found[own].append(each)
+    return found
 
-    def __init__(self) -> None:
-        netlink = Netlink(NETLINK_NETFILTER)
-        try:
-            self._entries = list(map(bytes, netlink.dump(ct.GET, ct.header(socket.AF_UNSPEC))))
-        finally:
-            close_later(netlink)
 
-    def of(self, addresses: Collection[bytes]) -> Iterator[Connection]:
-        """Yield the open connections from and to these packed addresses."""
-        for own in addresses:
-            for entry in (each for each in self._entries if own in each):
-                yield from _connections(attributes(memoryview(entry)[4:]), own)
-
-    def servers_of(self, addresses: Collection[bytes]) -> set[bytes]:
-        """Return the addresses to which these have an open connection."""
-        return {each.server[0] for each in self.of(addresses) if each.client[0] in addresses}
+def servers_of(addresses: Collection[bytes]) -> set[bytes]:
+    """Return the addresses to which these have an open connection. Raise OSError."""
+    entries = ct.walk(*ct.only_from(ct.ORIGINAL, addresses), mentioning=addresses) if addresses else ()
+    found = (each for entry in entries for _, each in _connections(attributes(entry[4:])))
+    return {each.server[0] for each in found if each.client[0] in addresses}
 
 
 def track(netlink: Netlink, connections: Sequence[Connection]) -> None:
@@ -79,7 +73,8 @@ def track(netlink: Netlink, connections: Sequence[Connection]) -> None:
                     netlink.execute(Message(ct.DELETE, request), _entry(each))
 
 
-def _connections(parts: dict[int, memoryview], own: bytes) -> Iterator[Connection]:
+def _connections(parts: dict[int, memoryview]) -> Iterator[tuple[bytes, Connection]]:
+    """Yield an open connection as its client and as its server see it, each after that end's address."""
     protocol, source, destination = _ends(parts[ct.ORIGINAL])
     if protocol == socket.IPPROTO_TCP:
         if ct.tcp_state(parts) not in _OPEN:
@@ -87,11 +82,9 @@ def _connections(parts: dict[int, memoryview], own: bytes) -> Iterator[Connectio
     elif protocol != socket.IPPROTO_UDP or _TIMEOUT not in parts:
         return
     timeout = struct.pack("!I", _IDLE_S) if protocol == socket.IPPROTO_TCP else bytes(parts[_TIMEOUT])
-    if source[0] == own:
-        yield Connection(protocol, source, destination, timeout)
+    yield source[0], Connection(protocol, source, destination, timeout)
     _, server, client = _ends(parts[ct.REPLY])
-    if server[0] == own:
-        yield Connection(protocol, client, server, timeout)
+    yield server[0], Connection(protocol, client, server, timeout)
 
 
 def _ends(encoded: memoryview) -> tuple[int, End, End]:

@@ -15,10 +15,13 @@ _TABLES: Final = {"tcp": TCP, "udp": UDP, "tcp6": TCP, "udp6": UDP}
 _TIME_WAIT: Final = "06"
 
 
-def sockets_of(entered: Callable[[], AbstractContextManager[None]]) -> list[Socket]:
+def sockets_of(
+    entered: Callable[[], AbstractContextManager[None]], *, only_udp: bool = False
+) -> list[Socket]:
+    """Return a namespace's sockets. Listing those of TCP walks all connections of the host."""
     sockets = set()
     with suppress(OSError), entered():  # it may not exist yet, or have no IPv6
-        for table, protocol in _TABLES.items():
+        for table, protocol in ((name, e) for name, e in _TABLES.items() if e == UDP or not only_udp):
             for line in Path("/proc/thread-self/net", table).read_text().splitlines()[1:]:
                 _, own, far, state, _ = line.split(maxsplit=4)
                 peer, peer_port = far.split(":")

@@ -1,10 +1,11 @@
-"""The policy tables in the namespaces of a node's networks. All of this runs on the data path's thread."""
+"""The policy tables in the namespaces of a node's networks. They are written on the data path's thread."""
 
 from __future__ import annotations
 
 import errno
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Executor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,10 +18,11 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, network_name
 from swarmnet.core.network.datapath.layout import Layout
 from swarmnet.core.network.enforcement import ruleset
-from swarmnet.core.network.enforcement.open_connections import Review, Reviewer
+from swarmnet.core.network.enforcement.open_connections import Review, Reviewer, Socket
 from swarmnet.core.network.enforcement.table import PolicyTable
 from swarmnet.core.network.policy import Mode
 from swarmnet.worker.network.firewall.namespace_tables import LiveTable, NamespaceTables, Ruleset
+from swarmnet.worker.network.netlink.scanner import Scanner, Urgency
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.policy import connections, cut_off, flows
 from swarmnet.worker.network.policy.archive import EGRESS_SCOPE, FlowArchive
@@ -30,6 +32,8 @@ log = structlog.get_logger()
 _KIND: Final = "network policy"
 _NO_TABLE: Final = (errno.ENOENT, errno.EPROTONOSUPPORT, errno.EINVAL, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
 """The errors for a missing table, and for a kernel without nftables."""
+_INHERITED: Final = ""
+"""Stands for a sandbox, and holds the severed connections of a replaced table until the first scan."""
 
 
 @dataclass(slots=True)
@@ -42,10 +46,29 @@ class _Installed:
     """The identities since flows were last collected. A job can come and go in that time."""
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class _Suspects:
+    """The sandboxes, with their MACs, whose open connections a change of a network's table may concern."""
+
+    network_id: str
+    installed: _Installed
+    macs: Mapping[str, str]
+    lists_flows: bool
+    are_all: bool
+
+
 class Enforcer:
     """Declares and changes the policy tables. A network without a policy has none."""
 
-    def __init__(self, namespaces: Namespaces, tables: NamespaceTables, archive: FlowArchive) -> None:
+    def __init__(
+        self,
+        namespaces: Namespaces,
+        tables: NamespaceTables,
+        archive: FlowArchive,
+        thread: Executor,
+        scanner: Scanner,
+    ) -> None:
+        self._thread, self._scanner = thread, scanner
         self._tables, self._archive = tables, archive
         self._state: tuple[Desired, Layout, Layout] | None = None
         """The arguments of the last `update`."""
@@ -55,6 +78,7 @@ class Enforcer:
         """The networks that should have a table, whether or not it could be installed."""
         self._without_table: set[str] = set()
         self._failures: dict[str, str] = {}
+        self._unscanned: list[_Suspects] = []
 
     def update(self, desired: Desired, wanted: Layout, actual: Layout) -> dict[str, str]:
         """Enforce each network's policy for the endpoints that `actual` has. Return errors by namespace name.
@@ -129,6 +153,8 @@ class Enforcer:
         except BaseException:
             self._forget(network_id)  # the table's contents are unknown
             raise
+        while self._unscanned:
+            self._scanner.submit(Urgency.POLICY, partial(self._scan, self._unscanned.pop()))
 
     def _declaration(self, network: DesiredNetwork) -> LiveTable:
         def copy(scratch: Ruleset) -> None:
@@ -149,11 +175,18 @@ class Enforcer:
         installed, kernel = self._installed[network.id], self._ruleset(network.id)
         mode_before = Mode.OFF if is_first_table else installed.table.mode
         commands = installed.table.update(*state)
-        if suspects := installed.table.take_suspects(is_periodic=is_periodic):
-            review = self._review(network, suspects)
-            commands += installed.table.sever(review.severed)
-            if is_first_table or (mode_before, installed.table.mode) == (Mode.LEARN, Mode.ENFORCE):
-                commands += ruleset.expect_replies(review.expected)
+        suspects = installed.table.take_suspects(is_periodic=is_periodic)
+        is_first_denial = is_first_table or (mode_before, installed.table.mode) == (Mode.LEARN, Mode.ENFORCE)
+        if suspects and is_first_denial:
+            sockets = {name: self._sockets_of(name, only_udp=True) for name in suspects}
+            commands += ruleset.expect_replies(self._review(network, suspects, sockets).expected)
+        if suspects and is_new and not is_first_table:
+            with suppress(OSError):  # the table is damaged, or that of an early release
+                commands += installed.table.sever({_INHERITED: flows.read_severed(kernel.netlink)})
+        if suspects:
+            # The scan follows the new rules, and so sees all that the old ones have let in.
+            lists_flows = bool(commands) and (is_first_table or not is_new)
+            self._unscanned.append(_Suspects(network.id, installed, suspects, lists_flows, is_new))
         if not commands:
             return
         self._run(network.id, commands)
@@ -163,12 +196,6 @@ class Enforcer:
         installed.names.update(installed.table.rules.names)
         if is_first_table:
             self._count_from_zero(network.id)
-        if suspects:  # again, for the connections that the previous rules have admitted meanwhile
-            review = self._review(network, suspects)
-            self._run(network.id, installed.table.sever(review.severed))
-            for each in review.without_rule:
-                each.last_seen.seconds = int(time.time())
-            self._archive.add(network.id, review.without_rule if is_first_table or not is_new else ())
         if is_new:
             self._collect(network.id)
 
@@ -185,13 +212,48 @@ class Enforcer:
             self._count_from_zero(network_id)
             kernel.run(_script((*ruleset.REMOVE, *self._installed[network_id].table.copy_commands())))
 
-    def _review(self, network: DesiredNetwork, macs: Mapping[str, str]) -> Review:
+    # Open connections
+
+    def _scan(self, suspects: _Suspects) -> None:
+        """List the sockets of sandboxes, on the scanner's thread."""
+        sockets = {name: self._sockets_of(name) for name in suspects.macs}
+        with suppress(RuntimeError):  # the worker is stopping
+            self._thread.submit(self._sever, suspects, sockets)
+
+    def _sockets_of(self, sandbox: str, *, only_udp: bool = False) -> list[Socket]:
+        return connections.sockets_of(partial(self._namespaces.entered, sandbox), only_udp=only_udp)
+
+    def _sever(self, suspects: _Suspects, sockets: Mapping[str, Sequence[Socket]]) -> None:
+        """End the open connections that the present rules deny, and list those without a rule."""
+        id_, installed = suspects.network_id, suspects.installed
+        if self._state is None or self._installed.get(id_) is not installed:
+            return  # a new table has its own suspects
+        network = next(each for each in self._state[0].networks if each.id == id_)
+        macs = {name: mac for name, mac in suspects.macs.items() if installed.table.has_local(name, mac)}
+        review = self._review(network, macs, sockets)
+        if suspects.are_all:
+            review.severed[_INHERITED] = frozenset()
+        try:
+            self._run(id_, installed.table.sever(review.severed))
+        except OSError as error:
+            self._forget(id_)
+            self._ruleset(id_).fail(self._declaration(network), error)
+        if suspects.lists_flows:
+            for each in review.without_rule:
+                each.last_seen.seconds = int(time.time())
+            self._archive.add(id_, review.without_rule)
+
+    def _review(
+        self, network: DesiredNetwork, macs: Mapping[str, str], sockets: Mapping[str, Sequence[Socket]]
+    ) -> Review:
         """Review the open connections of the sandboxes with these names and MACs."""
         assert self._state is not None
         reviewer = Reviewer(network, self._state[0].sandboxes, self._installed[network.id].table.rules)
         for name, mac in macs.items():
-            reviewer.add(name, mac, connections.sockets_of(partial(self._namespaces.entered, name)))
+            reviewer.add(name, mac, sockets[name])
         return reviewer.result
+
+    # Flows
 
     def _collect(self, network_id: str, *, is_final: bool = False) -> None:
         """Copy a table's flows to the archive. `is_final` means that the table is about to be deleted."""

@@ -10,7 +10,14 @@ from typing import Final, NamedTuple
 from swarmnet.api.v1 import flows_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.enforcement.rules import IP_PROTOCOLS
-from swarmnet.core.network.enforcement.ruleset import FLOW_TIMEOUT_S, MAX_FLOWS, REFUSED, TABLE_NAME, VERDICTS
+from swarmnet.core.network.enforcement.ruleset import (
+    FLOW_TIMEOUT_S,
+    MAX_FLOWS,
+    REFUSED,
+    TABLE_NAME,
+    VERDICTS,
+    Severed,
+)
 from swarmnet.core.network.policy import UNKNOWN
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.worker.network.firewall.namespace_tables import Ruleset
@@ -25,6 +32,7 @@ _READ_ELEMENT: Final = Reader(struct.Struct("="), 1, 5, 7)
 """NFTA_SET_ELEM_KEY, EXPIRATION and EXPR."""
 _KEY: Final = struct.Struct("=IIB3x2s2x")
 """The identities of source and destination, the IP protocol and the port. REFUSED has only the first two."""
+_SEVERED: Final = struct.Struct("!6s2x6s2xB3xH2xH2x")
 _VERDICT_OF: Final = {
     **{name: flows_pb2.Verdict.Value(f"VERDICT_{name.upper()}") for name in VERDICTS},
     REFUSED: flows_pb2.VERDICT_DENIED,
@@ -40,6 +48,12 @@ class _Record(NamedTuple):
 def set_names(netlink: Netlink) -> list[str]:
     """Return the names of the policy table's sets. Raise NetlinkError if there is no table."""
     return [string(attributes(each[4:]), _NAME) for each in netlink.dump(_GET_SET, _IN_TABLE)]
+
+
+def read_severed(netlink: Netlink) -> frozenset[Severed]:
+    """Return the connections that the table severs. Raise NetlinkError if it has no such set."""
+    keys = map(_SEVERED.unpack, NftSet(BRIDGE, TABLE_NAME, "severed").keys(netlink))
+    return frozenset(Severed(client.hex(":"), server.hex(":"), *rest) for client, server, *rest in keys)
 
 
 def read_counters(netlink: Netlink) -> dict[str, int]:

@@ -1,4 +1,4 @@
-"""The names that one task has resolved, in any egress mode, shared by the DNS and data path threads.
+"""The names that one task has resolved, in any egress mode, shared by the DNS thread and the enforcer.
 
 Their journal is a file of JSON lines: the task's policy and link, then one line for each name and address.
 With it a restarted worker admits DNS answers before it has an assignment.
@@ -30,7 +30,7 @@ _MAX_EVICTED_LINES: Final = 16384
 
 
 class TaskNames:
-    """A task's resolved names, policy and link. Only the data path's thread may call more than `add`."""
+    """A task's resolved names, policy and link. All but `add` need the sandbox's lock."""
 
     def __init__(self, journal: Path) -> None:
         self._journal = journal
