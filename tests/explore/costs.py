@@ -17,7 +17,7 @@ _SECONDS: Final = {
     20: ("volume lose", "block", "node promote", "swarm restore", "renumber"),
     25: ("swarm restore-late", "connections judge", "task hang", "drain beside", "drain twice"),
     40: ("disk fill", "fence", "service hopeless"),
-    70: ("loss named", "node abandon", "unblock esp"),
+    70: ("loss named", "table fill", "node abandon", "unblock esp"),
 }
 _BY_VERB: Final = {verb: seconds for seconds, verbs in _SECONDS.items() for verb in verbs}
 

@@ -19,7 +19,7 @@ from typing import Final
 from tests.explore import plan as plans
 from tests.explore.actions.containers import ending
 from tests.explore.actions.faults import recovery
-from tests.explore.driver import connections, hosts, outside, releases
+from tests.explore.driver import connections, hosts, outside, releases, tables
 from tests.explore.driver.docker import Docker
 from tests.explore.driver.failure import Failure, Stuck
 from tests.explore.driver.focus import Focus
@@ -196,6 +196,7 @@ class Episode:
     def _check(self) -> None:
         swarm, evidence = self.swarm, self.evidence
         connections.release(swarm)
+        tables.empty(swarm)
         for line in recovery(swarm.model):
             self._perform(line)
         _say(plans.CHECK)

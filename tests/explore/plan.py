@@ -45,6 +45,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     services,
     sickness,
     stacks,
+    tables,
     trials,
     updates,
     volumes,

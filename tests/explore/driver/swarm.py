@@ -93,6 +93,8 @@ class Swarm:
         """The join tokens from before each root rotation."""
         self.sick_disk: SickDisk
         """Set by `disk break`."""
+        self.filler: tuple[str, range] | None = None
+        """The namespace and the entries of `table fill`."""
         self.held: list[Connection] = []
         """The connections of `connections hold`."""
         self.hung: dict[str, float] = {}

@@ -14,7 +14,7 @@ from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.access import admits, may_enter, may_leave
 from tests.explore.model.excuses import NEWS_S
 from tests.explore.model.routes import ToPort, all_routes
-from tests.explore.model.sickness import LOSS_CLEARED_S, had_sick_disk, has_cause
+from tests.explore.model.sickness import LOSS_CLEARED_S, TABLE_CLEARED_S, had_sick_disk, has_cause
 from tests.explore.model.state import (
     ATTACHED,
     OUTSIDE_ADDRESS,
@@ -37,7 +37,8 @@ _DISK_EVENTS: Final = re.compile("the manager's disk takes no writes|no disk spa
 def await_green(swarm: Swarm) -> None:
     """Wait until `status` finds no problem, and all nodes have applied the changes."""
     was_lossy = any(each.kind is Kind.IMPAIRED and 0 < each.loss < 1 for each in swarm.model.changes.faults)
-    limit = f"{swarm.limit_s(LOSS_CLEARED_S + NEWS_S if was_lossy else _RECOVERY_S):.0f}s"
+    recovery_s = TABLE_CLEARED_S if swarm.model.changes.full_table else _RECOVERY_S
+    limit = f"{swarm.limit_s(LOSS_CLEARED_S + NEWS_S if was_lossy else recovery_s):.0f}s"
     # Within a round, `status` rightly reports a manager that the plan has stopped.
     status = [] if swarm.model.stopped_managers() else [f"status --wait --wait-duration={limit}"]
     for command in (*status, f"node wait --timeout={limit}"):

@@ -14,6 +14,9 @@ DISK_NAMED_S: Final = 30.0
 LOSS_NAMED_S: Final = 120.0
 LOSS_CLEARED_S: Final = 120.0
 """The longest time without a gap that the condition needs (docs/underlay-reference.md, "Packet loss")."""
+TABLE_NAMED_S: Final = 30.0
+TABLE_CLEARED_S: Final = 60 + TABLE_NAMED_S
+"""The report of a nearly full conntrack table outlasts its cause by a minute (docs/network-reference.md)."""
 NEW_TASKS_S: Final = 20.0
 STAND_IN_S: Final = 3 + 10 + 30
 """From a task's hang: its health check's limit, its grace period, and the time allowed after SIGKILL."""
@@ -31,6 +34,7 @@ _BESIDE_SICK_DISK: Final = (
     ),
 )
 """The other verbs wait for the whole swarm, or inject a second fault."""
+_BESIDE_FULL_TABLE: Final = set(_BESIDE_SICK_DISK) - {"disk named", "disk heal", "disk avoided", "task hang"}
 
 
 class Condition(StrEnum):
@@ -38,6 +42,8 @@ class Condition(StrEnum):
     UNKILLABLE_TASK = "has an unkillable task"
     PACKET_LOSS = "loses packets"
     WRONG_SOURCE = "drops frames for their source address"
+    CONNTRACK_NEARLY_FULL = "has a nearly full conntrack table"
+    CONNTRACK_FULL = "drops flows for lack of conntrack entries"
 
 
 class Report(NamedTuple):
@@ -53,7 +59,8 @@ class Report(NamedTuple):
 
 
 def constrain(before: Model, verb: str) -> None:
-    """Raise Inapplicable unless the model knows the verb's result beside the sick disk, if there is one."""
+    """Raise Inapplicable unless the model knows the verb's result beside a sick disk or a full table."""
+    require(not before.changes.full_table or verb in _BESIDE_FULL_TABLE)
     if fault := before.sick_disk:
         lacks_space = fault.disk is Disk.FULL and fault.host in before.setup.manager_hosts
         require(verb in (_WITHOUT_SPACE if lacks_space else _BESIDE_SICK_DISK))
@@ -91,6 +98,14 @@ def has_cause(round_: Round, report: Report, first_seen: float) -> bool:
 def _explains(step: Step, report: Report) -> bool:
     if report.condition is Condition.WRONG_SOURCE:
         return False  # no router of a lab has two addresses at once
+    if report.condition is Condition.CONNTRACK_FULL:
+        return False  # `table fill` leaves room
+    if report.condition is Condition.CONNTRACK_NEARLY_FULL:
+        name = step.model.changes.full_table
+        return (report.host, report.subject) == (
+            name,
+            "other programs",
+        ) or report.subject == f"service {name}"
     if report.condition is Condition.PACKET_LOSS:
         ends = report.host, report.peer
         return any(e.kind is Kind.IMPAIRED and e.loss > 0 and e.host in ends for e in step.model.faults)

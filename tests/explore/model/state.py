@@ -356,6 +356,8 @@ class Changes:
     """The addresses that were fixed at any time, each with the serial of its service."""
     held: str = ""
     """The host to whose tasks `connections hold` has connected."""
+    full_table: str = ""
+    """The host, or the service of the task, whose conntrack table is nearly full."""
 
     @property
     def emptied(self) -> set[str]:
