@@ -57,6 +57,7 @@ INVARIANTS: Final = (
     packets.names_resolve,
     naming.every_form_resolves,
     naming.reverse_lookups_lead_back,
+    naming.lookups_leave_no_entries,
     packets.new_connections_follow_rules,
     packets.balancers_use_every_backend,
     balancing.balancers_are_even,

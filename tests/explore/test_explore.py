@@ -37,6 +37,7 @@ COUNTED = {
     ],
     "deploys": [
         "successor trials",
+        "lookups without an entry",
         "unchanged deploys",
         "unhealthy tasks replaced",
         "probes beside unready tasks",

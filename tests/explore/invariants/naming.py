@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from ipaddress import ip_address
 from itertools import product
-from typing import TypeVar
+from typing import Final, TypeVar
 
+from tests.explore.driver import conntrack
+from tests.explore.driver.prober import Probe, inside
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.invariants.packets import probe_each, send
 from tests.explore.model import names
@@ -16,6 +19,8 @@ from tests.explore.model.names import EMPTY, Lookup
 from tests.explore.model.state import ATTACHED, OUTSIDE_NAME
 
 T = TypeVar("T")
+_UNUSED_PORT: Final = 9053
+"""No other probe has this source port, so a task that began on the previous release has no entry for it."""
 
 
 def _some(evidence: Evidence, items: Sequence[T], limit: int) -> list[T]:
@@ -60,6 +65,24 @@ def every_form_resolves(evidence: Evidence) -> Iterator[str]:
             evidence,
             [replace(e, kind=rng.choice(kinds), answers=(EMPTY,), codes=("NOERROR",)) for e in local],
         )
+
+
+def lookups_leave_no_entries(evidence: Evidence) -> Iterator[str]:
+    """A task's UDP lookup leaves no conntrack entry in its sandbox, if that uses nftables."""
+    model, placement = evidence.round.model, evidence.round.after
+    if model.setup.emulated or model.outdated or not _is_calm(evidence):
+        return
+    for task in _some(evidence, [each for each in placement.endpoints if each.owner != ATTACHED], 8):
+        lookup = Lookup(task, evidence.rng.choice([task.owner, OUTSIDE_NAME]), "", False, ())
+        with inside(task.namespace):
+            sock = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        sock.bind(("", _UNUSED_PORT))
+        sock.connect((lookup.address, lookup.port))
+        ends = sock.getsockname(), sock.getpeername()
+        (probe,) = evidence.prober.exchange([Probe(lookup, evidence.swarm.limit_s(5), sock)])
+        evidence.counts["lookups without an entry"] += probe.reply is not None
+        if conntrack.has_udp_flow(task.namespace, *ends):
+            yield f"{lookup}: has left a conntrack entry"
 
 
 def ended_tasks_have_no_names(evidence: Evidence) -> Iterator[str]:
