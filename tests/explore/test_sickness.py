@@ -60,3 +60,16 @@ def test_only_tasks_without_another_place_wait_for_the_disk():
 def test_lines_without_a_defined_result_are_refused_beside_a_full_disk(line):
     with pytest.raises(Inapplicable):
         round_of(f"disk break w1 full; {line}")
+
+
+def test_a_full_table_excuses_nothing():
+    round_ = round_of("table fill w1; wait 40", ENDED)
+    assert (round_.at_risk, round_.lost_without_cause()) == (set(), [FIRST])
+
+
+@pytest.mark.parametrize(("name", "user"), [("w1", "other programs"), ("sa", "service sa"), ("w2", "")])
+def test_a_full_table_explains_only_a_warning_that_names_its_user(name, user):
+    round_ = round_of(f"table fill {name}")
+    reports = [Report("w1", e, "", one) for e in Condition for one in ("other programs", "service sa")]
+    explained = [each for each in reports if sickness.has_cause(round_, each, 11)]
+    assert explained == [Report("w1", Condition.CONNTRACK_NEARLY_FULL, "", user)] * bool(user)

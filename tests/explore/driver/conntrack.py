@@ -66,16 +66,6 @@ def _setting(namespace: str, name: str) -> int:
         return int((_SETTINGS / name).read_text())
 
 
-def has_udp_flow(namespace: str, client: tuple[str, int], server: tuple[str, int]) -> bool:
-    """Report whether the table has an entry with these ends, in either direction."""
-    ends = ((socket.inet_aton(address), port.to_bytes(2)) for address, port in (client, server))
-    with _netlink(namespace) as netlink:
-        netlink.send(_message(_GET, _REQUEST, _tuple(_ORIGINAL, socket.IPPROTO_UDP, *ends)))
-        kind, error = struct.unpack_from("=4xH10xi", netlink.recv(9999))
-    assert kind == _NEW or error == -errno.ENOENT, error
-    return kind == _NEW
-
-
 def _netlink(namespace: str) -> socket.socket:
     with inside(namespace):
         return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
