@@ -38,6 +38,7 @@ class Scanner:
 
     def __init__(self) -> None:
         self._queues: dict[Urgency, dict[Callable[[], None], None]] = {each: {} for each in Urgency}
+        self._waiters: list[tuple[Urgency, Future[None]]] = []
         self._changed = threading.Condition()
         self._rest_until = 0.0
         self._is_closed = False
@@ -54,15 +55,9 @@ class Scanner:
         """Return a future that ends once no job of at least this urgency is left."""
         done = Future[None]()
         done.set_running_or_notify_cancel()
-
-        def check() -> None:
-            with self._changed:
-                if self._queues[urgency]:
-                    self._queues[urgency][check] = None
-                else:
-                    done.set_result(None)
-
-        self.submit(urgency, check)
+        with self._changed:
+            self._waiters.append((urgency, done))
+            self._changed.notify()
         return done
 
     def close(self) -> None:
@@ -89,6 +84,7 @@ class Scanner:
         with self._changed:
             while not self._is_closed:
                 urgency = next((each for each, queue in self._queues.items() if queue), None)
+                self._release_waiters(urgency)
                 rest_s = self._rest_until - time.monotonic()
                 if urgency is None:
                     self._changed.wait()
@@ -98,4 +94,13 @@ class Scanner:
                     job = next(iter(self._queues[urgency]))
                     del self._queues[urgency][job]
                     return urgency, job
+            self._release_waiters(None)
         return None
+
+    def _release_waiters(self, next_job: Urgency | None) -> None:
+        waiters, self._waiters = self._waiters, []
+        for urgency, done in waiters:
+            if next_job is None or next_job > urgency:
+                done.set_result(None)
+            else:
+                self._waiters.append((urgency, done))

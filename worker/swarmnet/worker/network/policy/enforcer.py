@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -154,7 +154,8 @@ class Enforcer:
             self._forget(network_id)  # the table's contents are unknown
             raise
         while self._unscanned:
-            self._scanner.submit(Urgency.POLICY, partial(self._scan, self._unscanned.pop()))
+            suspects = self._unscanned.pop()
+            self._scanner.submit(Urgency.POLICY, partial(self._scan, suspects, iter(suspects.macs), {}))
 
     def _declaration(self, network: DesiredNetwork) -> LiveTable:
         def copy(scratch: Ruleset) -> None:
@@ -214,9 +215,12 @@ class Enforcer:
 
     # Open connections
 
-    def _scan(self, suspects: _Suspects) -> None:
-        """List the sockets of sandboxes, on the scanner's thread."""
-        sockets = {name: self._sockets_of(name) for name in suspects.macs}
+    def _scan(self, suspects: _Suspects, names: Iterator[str], sockets: dict[str, list[Socket]]) -> None:
+        """List the next sandbox's sockets, on the scanner's thread. More urgent jobs can come between two."""
+        if (name := next(names, None)) is not None:
+            sockets[name] = self._sockets_of(name)
+            self._scanner.submit(Urgency.POLICY, partial(self._scan, suspects, names, sockets))
+            return
         with suppress(RuntimeError):  # the worker is stopping
             self._thread.submit(self._sever, suspects, sockets)
 
