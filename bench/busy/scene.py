@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -31,6 +31,8 @@ _CLIENTS: Final = "198.18.0.0/15"
 _HOLD: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; read -r line; true')
 _TIMEOUT_S: Final = 900.0
 _QUIET_S, _QUIET_CORES = 1.5, 0.08
+_STARVED_CORES: Final = 0.5
+"""A daemon whose threads wait this much for a CPU has work left, however little it gets done."""
 _FILL_S: Final = 8.0
 
 
@@ -123,11 +125,20 @@ class Scene:
         seconds = self.plan.report.wait_s(_QUIET_S)
         deadline = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline:
-            before = cpu_s([pid])
+            used_s, waited_s = cpu_s([pid]), _wait_for_cpu_s(pid)
             time.sleep(seconds)
-            if cpu_s([pid]) - before < _QUIET_CORES * seconds:
+            is_starved = _wait_for_cpu_s(pid) - waited_s > _STARVED_CORES * seconds
+            if cpu_s([pid]) - used_s < _QUIET_CORES * seconds and not is_starved:
                 return
         raise ExperimentError("the worker never became quiet")
+
+
+def _wait_for_cpu_s(pid: int) -> float:
+    total_ns = 0
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(OSError):  # the thread has ended, or the kernel keeps no such statistics
+            total_ns += int((thread / "schedstat").read_text().split()[1])
+    return total_ns / 1e9
 
 
 def _pid_in_lab(pid: int) -> str:
