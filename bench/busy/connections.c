@@ -1,11 +1,13 @@
 /* Short TCP connections, cheap enough not to disturb a measurement.
  *
  *   connections serve PORT                           answers each with one byte and closes it; discards datagrams
- *   connections open ADDRESS PORT COUNT RATE [FROM]  prints "STALLED FAILED SECONDS"
+ *   connections open ADDRESS PORT COUNT RATE [FROM]  prints "STALLED FAILED RESENT SECONDS"
  *
  * With RATE 0, each connection follows the end of the last. FROM is the first of 250 source addresses. A connection
- * has stalled if it failed or took 0.9 s, which means that a packet was sent again. */
+ * has stalled if it failed or took 0.9 s. RESENT counts the stalled ones that sent a packet again, unlike those
+ * that only waited for a CPU. */
 #include <arpa/inet.h>
+#include <netinet/tcp.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -19,7 +21,7 @@ enum { DESCRIPTORS = 4096, SOURCES = 250, EVENTS = 64, POLL_MS = 100 };
 static const double STALL_S = 0.9, TIMEOUT_S = 5;
 
 static double began[DESCRIPTORS];
-static long ended, stalled, failed;
+static long ended, stalled, failed, resent;
 
 static double now(void) {
     struct timespec time;
@@ -42,7 +44,12 @@ static void serve(int port) {
 static void end(int fd, int is_answered) {
     ended++;
     failed += !is_answered;
-    stalled += !is_answered || now() - began[fd] >= STALL_S;
+    if (!is_answered || now() - began[fd] >= STALL_S) {
+        struct tcp_info info;
+        MUST(!getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info}));
+        stalled++;
+        resent += info.tcpi_total_retrans > 0;
+    }
     began[fd] = 0;
     close(fd);
 }
@@ -79,7 +86,7 @@ static void open_all(struct sockaddr_in to, long count, double rate, const char 
             if (began[fd] && swept - began[fd] > TIMEOUT_S)
                 end(fd, 0);
     }
-    printf("%ld %ld %f\n", stalled, failed, now() - start);
+    printf("%ld %ld %ld %f\n", stalled, failed, resent, now() - start);
 }
 
 int main(int count, char **arg) {

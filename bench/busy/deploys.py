@@ -23,7 +23,7 @@ from swarmnet.worker.network.reconciler import REPAIR_PERIOD_S
 ROWS: Final = ("update", "restart", "lookup")
 _CPU_RATIO: Final = Target(1.5, of="ratio")
 _LOOKUP_RATIO: Final = Target(2, of="ratio")
-_UPDATES, _RESTARTS, _REPLICAS = 4, 2, 2
+_UPDATES, _REPLICAS = 4, 2
 _NAME: Final = "bucket.example"
 
 
@@ -83,16 +83,15 @@ def run_updates(scene: Scene, lookups: Lookups, costs: Costs) -> None:
     costs.longest_lookup_ms = max(costs.longest_lookup_ms, *longest)
 
 
-def run_restarts(scene: Scene, costs: Costs, restarts: int) -> None:
-    """Count each new worker's CPU time until it has started a task, and is quiet."""
-    for number in range(restarts):
-        scene.lab.stop("w1", keep_sockets=True)
-        daemon = Daemon.on(scene.lab, "w1")
-        daemon.start_as_before()
-        daemon.wait_until_answering()
-        scene.swarmnet(f"service scale unused={_REPLICAS + number + 1}")
-        scene.wait_until_quiet(worker := scene.daemon_pid("w1"))
-        costs.restart_ms.append(1e3 * cpu_s([worker]))
+def run_restart(scene: Scene, costs: Costs) -> None:
+    """Count the new worker's CPU time until it has started a task, and is quiet."""
+    scene.lab.stop("w1", keep_sockets=True)
+    daemon = Daemon.on(scene.lab, "w1")
+    daemon.start_as_before()
+    daemon.wait_until_answering()
+    scene.swarmnet(f"service scale unused={_REPLICAS + 1}")
+    scene.wait_until_quiet(worker := scene.daemon_pid("w1"))
+    costs.restart_ms.append(1e3 * cpu_s([worker]))
     scene.swarmnet(f"service scale unused={_REPLICAS}")
 
 
@@ -111,7 +110,7 @@ def measure_deploys(plan: Plan, rows: Collection[str], tasks: int, rounds: int) 
                 neighbours.rest()
             previous = costs
             if "restart" in rows:
-                run_restarts(scene, costs, plan.size(_RESTARTS, 1))
+                run_restart(scene, costs)
             if "update" in rows or "lookup" in rows:
                 scene.wait_until_quiet(scene.daemon_pid("w1"))
                 run_updates(scene, lookups, costs)

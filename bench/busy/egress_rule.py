@@ -12,8 +12,8 @@ from bench.busy.scene import Plan, Scene, staged
 from bench.report import Target
 
 _GROWTH_MIB: Final = Target(20, of="max")
-_PORTS: Final = range(8080, 8084)
-"""Several, because one published port may take only a share of the table."""
+_PORTS: Final = range(8080, 8096)
+"""So many, because a port's finished flows expire early beyond a burst of a sixteenth of the table."""
 
 
 def _status_mib(pid: int, name: str) -> float:
@@ -22,12 +22,12 @@ def _status_mib(pid: int, name: str) -> float:
 
 def _fill_table(scene: Scene) -> None:
     address, count = scene.lab.host("w1").address, scene.plan.traffic.entries // len(_PORTS)
-    for port in _PORTS:
-        options = f"--network front --endpoint-mode dnsrr --publish mode=host,published={port},target=80"
-        scene.create(f"web{port}", options, "/mnt/connections serve 80")
-        scene.wait_for_answer(address, port)
+    ports = " ".join(f"--publish mode=host,published={port},target=80" for port in _PORTS)
+    scene.create("web", f"--network front --endpoint-mode dnsrr {ports}", "/mnt/connections serve 80")
+    scene.wait_for_answer(address, _PORTS[-1])
+    clients = (f"{address} {port} {count} 0 198.18.{at + 1}.1" for at, port in enumerate(_PORTS))
     with ThreadPoolExecutor(len(_PORTS)) as pool:
-        list(pool.map(scene.connect, (f"{address} {port} {count} 0 198.18.1.1" for port in _PORTS)))
+        list(pool.map(scene.connect, clients))
 
 
 def measure_egress_rule(plan: Plan) -> None:

@@ -58,6 +58,7 @@ class Plan:
 class Outcome(NamedTuple):
     stalled: int
     failed: int
+    resent: int
     seconds: float
 
 
@@ -105,8 +106,8 @@ class Scene:
     def connect(self, arguments: str, sandbox: str = "", prefix: Sequence[str] = ()) -> Outcome:
         """Run `connections open` in a sandbox of w1, or else on the outside host."""
         argv = [*prefix, str(self.folder / "connections"), "open", *arguments.split()]
-        stalled, failed, seconds = self.run("w1" if sandbox else OUTSIDE, argv, sandbox).split()
-        return Outcome(int(stalled), int(failed), float(seconds))
+        stalled, failed, resent, seconds = self.run("w1" if sandbox else OUTSIDE, argv, sandbox).split()
+        return Outcome(int(stalled), int(failed), int(resent), float(seconds))
 
     def wait_for_answer(self, address: str, port: int, sandbox: str = "") -> None:
         target = f"{address} {port} 1 0"

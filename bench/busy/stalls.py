@@ -29,7 +29,7 @@ def measure_stalls(plan: Plan) -> None:
         mesh = [pool.submit(scene.connect, f"{worker} 8080 {count} {_RATE} 198.18.1.1")]
         egress = [pool.submit(scene.connect, outwards, each) for each in callers]
         for path, clients, target in (("the mesh", mesh, _MESH_STALLS), ("egress", egress, _EGRESS_STALLS)):
-            stalled, failed, seconds = zip(*(each.result() for each in clients), strict=True)
+            stalled, failed, resent, seconds = zip(*(each.result() for each in clients), strict=True)
             case = f"stalls in {count:,} connections at {_RATE} a second through {path}"
-            fields = extra | {"failed": sum(failed), "seconds": round(max(seconds), 1)}
+            fields = extra | {"failed": sum(failed), "resent": sum(resent), "seconds": round(max(seconds), 1)}
             plan.report.figure(case, "connections", [sum(stalled)], target, extra=fields)
