@@ -255,3 +255,12 @@ def test_lookups_of_an_attached_container_leave_no_conntrack_entry(task, address
     task.namespaces.foreign = {"t-1": ForeignNamespace(str(task.namespaces.path("t-1")))}
     task.put(VirtualIp(WEB, TASKS))
     assert look_up(task, address) == ""
+
+
+@nftables_only
+def test_lookup_that_needs_nat_is_tracked_only_briefly(task):
+    task.put(VirtualIp(WEB, TASKS))
+    with task.inside(lambda: bound(TASKS[0], 0)) as client:
+        client.sendto(b"web?", (RESOLVER_ADDRESS, 53))
+    tracked = task.inside(Path("/proc/thread-self/net/nf_conntrack").read_text)
+    assert all(int(each.split()[4]) <= 5 for each in tracked.splitlines())

@@ -336,14 +336,20 @@ def _levels(name: str, divisor: int, flows: int, statement: str = "") -> Iterato
 
 
 def sandbox_udp_timeouts(table_size: int) -> RuleSet:
-    """Return the UDP part of `host_timeouts` for a sandbox. DNS queries keep the default timeout."""
+    """Return the UDP part of `host_timeouts` for a sandbox. Lookups that need NAT get the brief timeout."""
     rules = (
-        Rule(_AFTER_ROUTING, "accept", nft=f"ct original ip daddr {RESOLVER_ADDRESS}"),
+        Rule(
+            _AFTER_ROUTING,
+            "accept",
+            destination=RESOLVER_ADDRESS,
+            protocol="udp",
+            nft='ct timeout set "brief"',
+        ),
         Rule(
             _AFTER_ROUTING, "", protocol="udp", nft=f'{_rate(table_size // SHARES)} ct timeout set "silent"'
         ),
     )
-    return RuleSet(TIMEOUT_TABLE, rules, (_UDP_TIMEOUT,), keep_table=True)
+    return RuleSet(TIMEOUT_TABLE, rules, (_UDP_TIMEOUT, _BRIEF_TIMEOUT), keep_table=True)
 
 
 def _rate(flows: int) -> str:
