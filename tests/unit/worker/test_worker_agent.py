@@ -64,6 +64,9 @@ class Kernel:
         self.leftovers: frozenset[str] = frozenset()
         self.with_clients: set[str] = set()
 
+    async def finish_changes(self) -> bool:
+        return True
+
     async def reset_connections(self, backends) -> None:
         self.reset += backends
 
@@ -382,6 +385,18 @@ async def test_confirmation_fails_only_for_what_the_kernel_refused(bench: Bench,
     await bench.agent.confirm(dispatcher.AppliedQuestion(**{kind: ["other"]}))
     with pytest.raises(FailedPrecondition, match="no memory"):
         await bench.agent.confirm(dispatcher.AppliedQuestion(**{kind: [id_]}))
+
+
+async def test_confirmation_waits_for_what_the_pass_left_unfinished(bench: Bench, monkeypatch) -> None:
+    await bench.after(assigned(task(NET)))
+
+    async def fail_late() -> bool:
+        bench.kernel.failures[TASK] = "egress policy: refused"
+        return False
+
+    monkeypatch.setattr(bench.kernel, "finish_changes", fail_late)
+    with pytest.raises(FailedPrecondition, match="refused"):
+        await bench.agent.confirm(dispatcher.AppliedQuestion(service_ids=[TASK]))
 
 
 async def test_confirmation_of_everything_fails_for_any_error(bench: Bench) -> None:
