@@ -29,8 +29,8 @@ class LogCursors:
         self._since = request.since
         self._tail = request.tail if request.HasField("tail") else -1
         self._next: dict[str, dispatcher.LogPosition] = {}
-        self._wanted: set[str] | None = None
-        """The tasks to read. Without `follow`, they are those of the first round."""
+        self._first: set[str] | None = None
+        """The tasks of the first round. Later ones are read only with `follow`, and then from their start."""
         self._exhausted: set[str] = set()
         self._ended: set[str] = set()
         self._unresponsive: set[str] = set()
@@ -43,13 +43,13 @@ class LogCursors:
         self.more = False
         self._ended = {task.meta.id for task in tasks if self._ends_are_final and is_ended(task)}
         assigned = [task for task in tasks if task.node_id and task.state >= types.TASK_STATE_ASSIGNED]
-        if self._follow or self._wanted is None:
-            self._wanted = {task.meta.id for task in assigned}
+        if self._first is None:
+            self._first = {task.meta.id for task in assigned}
         queries: dict[str, dispatcher.Question] = defaultdict(dispatcher.Question)
         for task in assigned:
             id_ = task.meta.id
-            if id_ in self._wanted and id_ not in self._exhausted:
-                first = dispatcher.LogPosition(task_id=id_, tail=self._tail)
+            if (self._follow or id_ in self._first) and id_ not in self._exhausted:
+                first = dispatcher.LogPosition(task_id=id_, tail=self._tail if id_ in self._first else -1)
                 logs = queries[task.node_id].logs
                 logs.tasks.append(self._next.get(id_, first))
                 logs.since.CopyFrom(self._since)

@@ -120,3 +120,11 @@ def test_since_finds_lines_from_before_the_clock_stepped_back(node: Node, index:
             file.write_bytes(b"".join(entries).replace(b" 900\n", b" 9"))
     lines = node.read(request(since_ns=500))
     assert [line.at.nanos for line in lines] == [each for each in times if each >= 500 for _ in range(10)]
+
+
+def test_follower_with_a_tail_gets_all_lines_of_a_task_that_starts_later(node: Node) -> None:
+    cursors = request(follow=True, tail=0)
+    node.start("old").feed("o", b"before\n", 1)
+    assert not node.read(cursors)
+    node.start("new").feed("o", b"one\ntwo\n", 2)
+    assert len(node.read(cursors)) == 2
