@@ -110,7 +110,7 @@ class Cluster:
         (folder := self.hosts.folder / title).mkdir()
         with ExitStack() as stack:
             plan = Plan({name: (each.namespace, each.address) for name, each in ends.items()}, pairs)
-            streams = Streams(None, folder, plan)
+            streams = self.streams = Streams(None, folder, plan)
             stack.callback(streams.stop)
             streams.start(_DATAGRAMS_PER_S, TIMEOUT_S)
             lookups = {}
@@ -128,6 +128,7 @@ class Cluster:
 
     def upgrade(self, host: str, lookups: Mapping[Process, Lookups]) -> None:
         """Replace a worker. Its own processes have no resolver meanwhile."""
+        self.streams.note(f"the upgrade of {host}")
         own = [each for process, each in lookups.items() if process.host == host]
         with ExitStack() as stack:
             for each in own:
@@ -138,6 +139,7 @@ class Cluster:
 
     def add_process(self, host: str, name: str) -> None:
         """Attach a process to both networks, and wait until every host finds and reaches it."""
+        self.streams.note(f"the start of {name}")
         addresses = self.hosts.attach(host, name, *PROCESSES)
         for other, (network, prefix) in product(HOSTS, PROCESSES.items()):
             if (peer := f"{prefix}-{other}") in self.hosts.started:
@@ -147,6 +149,7 @@ class Cluster:
                 self.hosts.wait_for_contact(peer, names)
 
     def rotate(self, host: str) -> None:
+        self.streams.note(f"the rotation that {host} asked for")
         before = self.sa_keys()
         self.hosts.ok(host, "key", "rotate")
         self.wait_until_replaced(before)
@@ -207,6 +210,7 @@ def test_hosts_upgrade_without_loss_and_switch_to_pair_keys_after_the_last(tmp_p
             cluster.check(is_switched=True)
 
             cluster.rotate("h3")
+            cluster.streams.note("the restart of h2")
             hosts.lab.stop("h2", keep_sockets=True)  # as systemd restarts it, so that lookups wait
             hosts.start_workers("h2")
             cluster.add_process("h2", "after-restart")
