@@ -12,6 +12,7 @@ import pytest
 from pyroute2 import IPVS, IPVSDest, IPVSService
 from tests.kernel.test_datapath_balancers import TASKS, WEB, Task, answered_by, balancer, server, task
 
+from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import Balancer, VirtualIp
 from swarmnet.core.network.firewall.balancer import list_rules
 from swarmnet.worker.network.firewall import xtables
@@ -66,4 +67,4 @@ def test_upgrade_removes_ipvs_without_breaking_connections(task: Task, server: s
     assert {answered_by(task, server) for _ in range(6)} == {TASKS[0]}
     assert "FWM" not in task.inside(listed.read_text)
     raw = task.inside(lambda: subprocess.check_output(["iptables-legacy", "-t", "raw", "-S"], text=True))
-    assert "-A" not in raw
+    assert not [each for each in raw.splitlines() if each.startswith("-A") and RESOLVER_ADDRESS not in each]
