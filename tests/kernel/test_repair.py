@@ -89,6 +89,7 @@ def chain(place: str, command: str, name: str) -> Kind:
 
 
 _MAC = mac_of("10.0.1.21")
+_USAGE = "inet swarmnet-usage"
 _RULE = "from 10.0.1.12 pref 1002"
 LINKS = (
     kind(
@@ -181,7 +182,9 @@ NFTABLES = (
         "flush chain % postrouting; delete chain % postrouting; add chain % postrouting",
     ),
     table("shop", "inet swarmnet-return", "output"),
-    table("shop", "inet swarmnet-counts", "output"),
+    # Without the elements, which packets and the scanner change.
+    table("shop", _USAGE, "postrouting")._replace(show=f"nft -s -t list table {_USAGE}"),
+    table("shop", "inet swarmnet-lookups", "output"),
     table("shop", "inet swarmnet-silence", "postrouting"),
     table("db", "inet swarmnet-neighbours", "postrouting4"),
     table(
@@ -343,7 +346,8 @@ def test_drift_that_a_change_runs_into_is_reported(lab: Lab) -> None:
     scene.run("mesh", "nft flush ruleset")
     mesh, *others = scene.state.sandboxes
     scene.state = replace(scene.state, sandboxes=(replace(mesh, ports=mesh.ports[:1]), *others))
-    assert scene.check() == {"": "load balancer of a container reinstalled: 1"}
+    restored = "load balancer of a container reinstalled: 1, timeouts of crowded ports reinstalled: 1"
+    assert scene.check() == {"": restored}
 
 
 @pytest.mark.parametrize(
