@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Final
 
 from swarmnet.api.v1.types_pb2 import CONDITION_KIND_QUOTA, NodeCondition
@@ -22,8 +22,8 @@ from swarmnet.core.network.firewall.quotas import (
     Quota,
 )
 from swarmnet.worker.network.firewall import tables, xtables
-from swarmnet.worker.network.netlink.closing import close_later
-from swarmnet.worker.network.netlink.netlink import AF_INET, AF_INET6, NETLINK_NETFILTER, Netlink
+from swarmnet.worker.network.netlink.closing import netfilter_socket
+from swarmnet.worker.network.netlink.netlink import AF_INET, AF_INET6, Netlink
 from swarmnet.worker.network.netlink.nft_sets import INET, NETDEV
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -53,7 +53,7 @@ class QuotaCounters:
             counts[CONNTRACK.name, ""] = sum(_legacy_counts("mangle", BLOCKED_LIST.encode()))
             for table in ("filter", "mangle"):
                 counts[PORT_SOURCES, ""] += sum(_legacy_counts(table, _DENIED))
-        with suppress(OSError), _netfilter() as netlink:  # the kernel may lack nftables
+        with suppress(OSError), netfilter_socket() as netlink:  # the kernel may lack nftables
             for each in _OF_HOST:
                 counts[each.name, ""] += sum(_counts(netlink, each))
             counts[FRAGMENTS.name, ""] += sum(tables.packet_counts(netlink, NETDEV, FRAGMENTS.rule_set))
@@ -65,7 +65,7 @@ class QuotaCounters:
             counts[PORT_SOURCES, ""] += sum(tables.packet_counts(netlink, INET, RULE_SET))
         self._unlimited = {name: e for name, e in self._unlimited.items() if sandboxes.get(name) == e}
         for name in sandboxes.keys() - self._unlimited.keys():
-            with suppress(OSError), self._namespaces.entered(name), _netfilter() as netlink:
+            with suppress(OSError), self._namespaces.entered(name), netfilter_socket() as netlink:
                 key = NEIGHBOURS.name, name
                 if (found := _counts(netlink, NEIGHBOURS)) or key in self._last:
                     counts[key] = sum(found)
@@ -106,15 +106,6 @@ class QuotaWatch:
                     self._dropped_at[quota] = now
         recent = sorted(quota for quota, at in self._dropped_at.items() if now - at < HOLD_S)
         self._report([NodeCondition(kind=CONDITION_KIND_QUOTA, subject=each) for each in recent])
-
-
-@contextmanager
-def _netfilter() -> Iterator[Netlink]:
-    netlink = Netlink(NETLINK_NETFILTER)
-    try:
-        yield netlink
-    finally:
-        close_later(netlink)
 
 
 def _counts(netlink: Netlink, quota: Quota) -> list[int]:

@@ -13,9 +13,8 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from swarmnet.worker.network.netlink import nft_sets
-from swarmnet.worker.network.netlink.closing import close_later
+from swarmnet.worker.network.netlink.closing import netfilter_socket
 from swarmnet.worker.network.netlink.netlink import (
-    NETLINK_NETFILTER,
     Message,
     Netlink,
     attributes,
@@ -98,11 +97,8 @@ def read(netlink: Netlink, only: bytes = OWN) -> Content:
 
 def read_here(only: bytes = OWN) -> Content:
     """Call `read` in the calling thread's namespace."""
-    netlink = Netlink(NETLINK_NETFILTER)
-    try:
+    with netfilter_socket() as netlink:
         return read(netlink, only)
-    finally:
-        close_later(netlink)
 
 
 def packet_counts(netlink: Netlink, family: int, table: str, only: bytes = b"") -> list[int]:

@@ -6,9 +6,6 @@ linux/netfilter/nfnetlink_conntrack.h.
 
 from __future__ import annotations
 
-import socket
-import struct
-from collections.abc import Iterator
 from contextlib import closing
 from itertools import islice
 from typing import Final, NamedTuple
@@ -16,19 +13,15 @@ from typing import Final, NamedTuple
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink.netlink import (
     NETLINK_NETFILTER,
-    REQUEST,
     Netlink,
     address_text,
     attributes,
-    messages_of,
 )
 
 _GET_CPU_STATISTICS: Final = 1 << 8 | 4
 _INSERT_FAILED, _DROP, _EARLY_DROP = 9, 10, 11
-_DUMP: Final = 0x300
 _SAMPLE: Final = 500
 """Enough to tell shares apart that differ by a tenth of the table."""
-_TIMEOUT_S: Final = 5.0
 
 
 class SampledFlow(NamedTuple):
@@ -55,26 +48,18 @@ def count_drops() -> int:
 def sample_flows() -> list[SampledFlow]:
     """Return a random sample of the flows of the calling thread's namespace.
 
-    A dump is in the order of a keyed hash, so its start is such a sample. Closing the socket ends the dump.
+    A dump is in the order of a keyed hash, so its start is such a sample.
     """
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as dump:
-        dump.settimeout(_TIMEOUT_S)
-        body = conntrack.header(socket.AF_UNSPEC)
-        dump.send(struct.pack("=IHHII", 16 + len(body), conntrack.GET, REQUEST | _DUMP, 1, 0) + body)
-        return list(islice(_flows(dump), _SAMPLE))
+    return list(map(_flow, islice(conntrack.walk(), _SAMPLE)))
 
 
-def _flows(dump: socket.socket) -> Iterator[SampledFlow]:
-    while True:
-        for kind, _, _, _, body in messages_of(memoryview(dump.recv(1 << 16))):
-            if kind != conntrack.NEW:  # the end, or an error
-                return
-            entry = attributes(body[4:])
-            original, reply = attributes(entry[conntrack.ORIGINAL]), attributes(entry[conntrack.REPLY])
-            transport = attributes(original[conntrack.PROTOCOL])
-            port = int.from_bytes(transport.get(conntrack.DESTINATION_PORT, b""), "big")
-            (source, destination), (answerer, _) = _addresses(original), _addresses(reply)
-            yield SampledFlow(source, destination, answerer, transport[conntrack.NUMBER][0], port)
+def _flow(body: memoryview) -> SampledFlow:
+    entry = attributes(body[4:])
+    original, reply = attributes(entry[conntrack.ORIGINAL]), attributes(entry[conntrack.REPLY])
+    transport = attributes(original[conntrack.PROTOCOL])
+    port = int.from_bytes(transport.get(conntrack.DESTINATION_PORT, b""), "big")
+    (source, destination), (answerer, _) = _addresses(original), _addresses(reply)
+    return SampledFlow(source, destination, answerer, transport[conntrack.NUMBER][0], port)
 
 
 def _addresses(tuple_: dict[int, memoryview]) -> list[str]:
