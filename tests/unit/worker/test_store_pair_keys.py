@@ -13,6 +13,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.xfrm import KeySource, SaCache, fingerprint, sending_spi
 from swarmnet.core.network.keys.derivation import esp_key
 from swarmnet.core.network.keys.rotation import Terms
+from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.network.leases import Key, Want
 from swarmnet.worker import store_mode
 from swarmnet.worker.network.datapath.datapath import Capability
@@ -140,8 +141,6 @@ async def test_key_file_and_store_reveal_no_esp_key_and_each_epoch_has_its_own_p
 
     first = network.epochs.current.own_pair_key._private.private_bytes_raw()
     assert first in private_files(cluster, 1)
-    # Otherwise a host could acknowledge the next epoch before it has all keys for it.
-    await until(lambda: len(cluster.workers[1].member.registry.cache.pair_keys.get((network.id, 2), ())) == 3)
     losses = cluster.record_losses()
     for epoch in (2, 3):
         await cluster.workers[2].member.service.rotate_keys(control.RotateKeysRequest())
@@ -171,4 +170,29 @@ async def test_pair_keys_switch_on_without_a_loss_when_the_last_host_can_follow(
     losses = cluster.record_losses()
     await cluster.start(3)
     await cluster.reach(2, 1, 2)
+    assert (losses, cluster.derivable()) == ([], [])
+
+
+async def test_pair_keys_wait_for_a_host_that_has_yet_to_publish_its_own(cluster):
+    """Its peers would acknowledge SAs from its boot key, and still have those when it begins to send."""
+    await cluster.start(4, keys=())
+    for number in (1, 2, 3):
+        await cluster.start(number)
+    await cluster.join(1, 2, 3)
+    member, blue = cluster.workers[1].member, cluster.kernels[1].desired[-1].networks[0].id
+    await member.service.create_network(control.CreateNetworkRequest(name="green", options={"encrypted": ""}))
+    late = cluster.workers[3].member.presence
+    late.publish_pair_keys({})  # as after its upgrade, until its first pass has ended
+    late.publish_pair_keys = lambda _: None
+    await until(lambda: len(member.registry.cache.pair_keys[blue, 2]) == 2)
+    losses = cluster.record_losses()
+
+    def paired():
+        return {id_ for id_, each in member.registry.cache.keys.items() if read_scope(each).paired_from}
+
+    await cluster.start(4)
+    await until(lambda: paired() - {blue})
+    assert blue not in paired()
+    await cluster.start(3)
+    await cluster.reach(2, 1, 2, 3)
     assert (losses, cluster.derivable()) == ([], [])

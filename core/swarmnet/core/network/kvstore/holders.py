@@ -41,6 +41,15 @@ def waits_of(contents: Contents, scope: types.KeyScope, now: float) -> Waits:
     return Waits(frozenset(heard | spared), acks, bool(spared), min(left_s, default=math.inf))
 
 
+def have_next_pair_keys(contents: Contents, scope: types.KeyScope, host_ids: frozenset[str]) -> bool:
+    """Report whether these hosts have published their keys for the epoch after the scope's newest.
+
+    A host that was just upgraded has none yet. Its peers would acknowledge SAs that it then does not use.
+    """
+    published = contents.pair_keys.get((scope.meta.id, rotation.progress(scope)[0] + 1), {})
+    return host_ids <= {contents.hosts[index].id for index in published}
+
+
 def _may_wait(scope: types.KeyScope, acks: Mapping[str, Ack]) -> bool:
     current = rotation.number_of(scope, types.EPOCH_ROLE_CURRENT)
     is_needed = any(each.exhausted or each.retired >= current for each in acks.values())

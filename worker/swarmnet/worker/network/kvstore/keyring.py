@@ -28,7 +28,7 @@ from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.epoch_pair_keys import encode
 from swarmnet.core.network.keys.rotation import Ack, ScopeTimers, Terms
 from swarmnet.core.network.kvstore.changes import with_authentication
-from swarmnet.core.network.kvstore.holders import Waits, waits_of
+from swarmnet.core.network.kvstore.holders import Waits, have_next_pair_keys, waits_of
 from swarmnet.core.network.kvstore.records import KEEPER, KEYS
 from swarmnet.core.network.kvstore.sealing import NONCE_BYTES, read_scope, seal, unseal, with_pair_keys
 from swarmnet.core.secret import SecretBytes
@@ -194,9 +194,9 @@ class Keyring:
 
     def _next_step(self, scope: types.KeyScope, now: Moment) -> rotation.Step:
         cache = self._registry.cache
-        if cache.authenticates and not scope.paired_from:
-            return rotation.Step(now, with_pair_keys(scope, now))
         waits = self._waits(scope)
+        if cache.authenticates and not scope.paired_from and have_next_pair_keys(cache, scope, waits.hosts):
+            return rotation.Step(now, with_pair_keys(scope, now))
         terms = replace(_TERMS, deadline_s=_TERMS.period_s) if waits.is_patient else _TERMS
         step = rotation.advance(scope, waits.hosts, waits.acks, now, terms, timers=self._last_steps.of(scope))
         return replace(step, wake_at=min(step.wake_at, now + waits.changes_in_s))
