@@ -209,8 +209,8 @@ def _rekey_all(transaction: Transaction, reason: KeyReason, *, keep_gossip: bool
     transaction.put(cluster)
 
 
-def _rekey_some(transaction: Transaction) -> None:
-    """Request the next batch of the key rotations that `_rekey_all` scheduled."""
+def _rekey_some(transaction: Transaction) -> list[str]:
+    """Request the next batch of the key rotations that `_rekey_all` scheduled, and return their scopes."""
     cluster = transaction.edit(transaction.cluster())
     asked = cluster.rekeying
     kept = {GOSSIP_SCOPE} if asked.keep_gossip else set()
@@ -222,6 +222,7 @@ def _rekey_some(transaction: Transaction) -> None:
     else:
         cluster.ClearField("rekeying")
     transaction.put(cluster)
+    return some
 
 
 class KeyManager:
@@ -240,8 +241,7 @@ class KeyManager:
         """Advance a batch of the key rotations that changed or are due. Return when to run again."""
         if (cluster := next(iter(transaction.scan(types.Cluster)), None)) is None:
             return None
-        if cluster.HasField("rekeying"):
-            _rekey_some(transaction)
+        requested = _rekey_some(transaction) if cluster.HasField("rekeying") else []
         endpoints = transaction.get_index(EndpointIndex)
         if not self._queue.begin(transaction, now):
             self._queue.add(*endpoints.changed_since(self._endpoints_version))
@@ -251,12 +251,16 @@ class KeyManager:
         if terms.deadline_s < self._deadline_s:  # a shorter deadline restarts every final wait
             self._timers = ScopeTimers()
         self._deadline_s = terms.deadline_s
-        self._advance_batch(transaction, now, terms)
+        self._advance_batch(transaction, now, terms, requested)
         return self._queue.rest()
 
-    def _advance_batch(self, transaction: Transaction, now: float, terms: Terms) -> None:
+    def _advance_batch(
+        self, transaction: Transaction, now: float, terms: Terms, requested: list[str]
+    ) -> None:
         batch = Batch(_CHANGED_PER_PASS)
         for scope_id in islice(self._queue, _EXAMINED_PER_PASS):
+            if scope_id in requested:  # events take their reason from a request that is committed first
+                continue
             self._advance(transaction, scope_id, now, terms, batch)
             if batch.full:
                 break

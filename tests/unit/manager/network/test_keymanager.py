@@ -329,6 +329,19 @@ def test_removing_a_manager_rekeys_every_scope_in_batches() -> None:
     assert not cluster.HasField("rekeying")
 
 
+def test_new_leader_commits_the_reason_before_it_rotates_an_unused_network() -> None:
+    """That rotation is one change, so its events take their reason from the state before it."""
+    state = new_state()
+    local.fill(state, local.node("m1", 1, role=types.ROLE_MANAGER), local.network("net"))
+    local.commit(state, lambda t: rekey_without(t, "node-m1", "node demoted"))
+    keys = KeyManager(Acknowledgements(state))
+    local.commit(state, lambda t: keys.plan(t, local.NOW))
+    scope = state.get(types.KeyScope, NET)
+    assert (scope.epochs[0].number, scope.again_reason) == (1, "node demoted")
+    local.settle(state, keys.plan, now=local.NOW)
+    assert state.get(types.KeyScope, NET).epochs[0].number == 2
+
+
 def test_a_manager_drained_by_force_keeps_only_gossip() -> None:
     state = new_state()
     local.fill(state, local.node("m1", 1, role=types.ROLE_MANAGER), local.network("net"))
