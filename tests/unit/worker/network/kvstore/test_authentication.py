@@ -71,6 +71,7 @@ async def test_both_switch_on_once_the_last_host_has_the_key_file(store, hosts):
     assert [each.hostname for each in a.registry.cache.hosts_without_tags()] == ["h3"]
     assert (a.registry.cache.authenticates, live(a, blue)[1].derivation) == (False, KEY_DERIVATION_EPOCH)
 
+    acts.acknowledge(a, blue)
     upgraded = await hosts(3, KEY)
     await a.until(lambda: len(live(a, blue)) == 2)
     assert [each.derivation for each in live(a, blue).values()] == [

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 
 import pytest
+from tests.kv.host import new_public_key
 from tests.released_state.record import FOLDER as SWARMS
 from tests.released_state.record_store import HOSTS, Recording, has_ranges_and_ipv6
 
@@ -118,7 +119,10 @@ async def test_authentication_and_pair_keys_start_after_the_last_upgrade(
     assert not shared.SharedNetworks.FromString(store.rows[f"here/{ROOT}{NETWORKS}"].value).authentication
     assert not read_scope(cache.keys[network_id]).paired_from
 
-    for host in (first, await upgrade("h2")):
+    both = first, await upgrade("h2")
+    for host in both:
+        host.presence.publish_pair_keys({(network_id, 4): new_public_key()})  # as its agent would
+    for host in both:
         await host.until(lambda own=host.registry.cache: read_scope(own.keys[network_id]).paired_from)
         assert host.registry.cache.authenticates
         assert read_scope(host.registry.cache.keys[network_id]).paired_from == 4
