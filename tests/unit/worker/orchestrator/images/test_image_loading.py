@@ -169,6 +169,60 @@ async def test_invalid_archive_is_refused_and_leaves_no_files(
     assert list(store.folder.iterdir()) == []
 
 
+def digest_of(raw: bytes) -> str:
+    return f"sha256:{hashlib.sha256(raw).hexdigest()}"
+
+
+def archive_of(form: str, layers: list[bytes], diff_ids: list[str]) -> bytes:
+    """Return an archive of the image `web` with a manifest.json, an index.json or both."""
+    entries: Layer = []
+
+    def blob(raw: bytes) -> dict[str, str]:
+        entries.append(file(f"blobs/{digest_of(raw).replace(':', '/')}", raw))
+        return {"digest": digest_of(raw), "mediaType": "application/vnd.oci.image.layer.v1.tar"}
+
+    config = blob(json.dumps({"rootfs": {"type": "layers", "diff_ids": diff_ids}}).encode())
+    manifest = {"config": config, "layers": [blob(each) for each in layers]}
+    config_name, *layer_names = (info.name for info, _ in entries)
+    if "docker" in form:
+        listed = [{"Config": config_name, "RepoTags": ["web"], "Layers": layer_names}]
+        entries.append(file("manifest.json", json.dumps(listed).encode()))
+    if "oci" in form:
+        index = {"manifests": [blob(json.dumps(manifest).encode())]}
+        entries.append(file("index.json", json.dumps(index).encode()))
+    return packed(entries)
+
+
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd])
+@pytest.mark.parametrize("form", ["docker", "oci", "docker and oci"])
+async def test_layer_that_differs_from_its_diff_id_changes_nothing(
+    service: ImageService, store: ImageStore, form: str, compress: Callable[[bytes], bytes]
+) -> None:
+    layers = [b"", packed([file("settings", b"port = 8080")])]
+    diff_ids = [digest_of(each) for each in layers]
+    intact = archive_of(form, [compress(each) for each in layers], diff_ids)
+    assert (await load(service, intact, origin="web")).error == ""
+    before = sorted(store.folder.glob("web/**/*"))
+    damaged = archive_of(form, [compress(each.replace(b"8080", b"8081")) for each in layers], diff_ids)
+    assert "layer 2 does not match its diff_id" in (await load(service, damaged, origin="web")).error
+    assert [each.name for each in store.stored()] == ["web"]
+    assert sorted(store.folder.glob("web/**/*")) == before
+    assert ((await store.prepare("web", "task")).root / "settings").read_bytes() == b"port = 8080"
+
+
+@pytest.mark.parametrize(
+    ("layers", "error"),
+    [
+        ([], "has 0 layers, but 1 diff_ids"),
+        ([packed(FILES), packed([file("more")])], "has 2 layers, but 1 diff_ids"),
+        ([gzip.compress(packed(FILES))[:-9]], "layer 1 cannot be decompressed"),
+    ],
+    ids=["missing", "extra", "truncated"],
+)
+async def test_incomplete_image_is_refused(service: ImageService, layers: list[bytes], error: str) -> None:
+    assert error in (await load(service, archive_of("docker", layers, [digest_of(packed(FILES))]))).error
+
+
 async def test_repeated_chunk_is_written_once(service: ImageService, store: ImageStore) -> None:
     archive = docker_archive("web")
     first = ImagesQuestion(portion=ImagePortion(load_id="x", data=archive[:5000]))

@@ -59,7 +59,7 @@ def _has_type(value: object, shape: object) -> bool:
 _PLATFORM: Final = {"os?": str, "architecture?": str}
 _VARIANT: Final = {
     "digest": str,
-    "platform?": _PLATFORM,
+    "platform?": {**_PLATFORM, "variant?": str},
     "annotations?": {f"{FULL_NAME}?": str, f"{TAG}?": str},
 }
 _HEALTH_NUMBERS: Final = ("Retries?", "Interval?", "Timeout?", "StartPeriod?", "StartInterval?")
@@ -71,10 +71,12 @@ MANIFEST: Final = Kind(
     "manifest", {"mediaType?": str, "config": {"digest": str}, "layers": [{"digest": str, "mediaType": str}]}
 )
 CONFIG: Final = Kind("configuration", {**_PLATFORM, "config?": dict})
+DIFF_IDS: Final = Kind("configuration", {"rootfs?": {"diff_ids?": [str]}})
+"""The part of a configuration that only `image load` reads."""
 SETTINGS: Final = Kind(
     "configuration",
     {
-        **dict.fromkeys(("Entrypoint?", "Cmd?"), ([str], str)),
+        **dict.fromkeys(("Entrypoint?", "Cmd?", "Shell?"), ([str], str)),
         **dict.fromkeys(("WorkingDir?", "User?", "StopSignal?"), str),
         "Env?": [str],
         "Volumes?": (dict, [str]),

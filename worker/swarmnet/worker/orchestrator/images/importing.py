@@ -26,7 +26,7 @@ from typing import IO, Any, BinaryIO, Final, NoReturn, cast
 from swarmnet.core.orchestrator import image_names
 from swarmnet.host.system.libc import syncfs
 from swarmnet.worker.orchestrator.images import compression, documents, oci, tar_streams
-from swarmnet.worker.orchestrator.images.layers import DiskQuota
+from swarmnet.worker.orchestrator.images.layers import MAX_BYTES, DiskQuota
 from swarmnet.worker.orchestrator.images.unpacking import limit_process
 
 _CHUNK_BYTES: Final = 1 << 20
@@ -48,6 +48,7 @@ class Archive:
         self._quota = DiskQuota(layout, what="the archive")
         self._digests: dict[str, str] = {}
         self._links: dict[str, str] = {}
+        self._diff_ids: dict[str, str] = {}
 
     def read(self, stream: IO[bytes]) -> None:
         """Store every file of a tar stream as a blob. Raise tar_streams.DAMAGED, ValueError or OSError."""
@@ -97,11 +98,32 @@ class Archive:
             raise ValueError(f"the archive is corrupt: it has no file {name!r}")
         return self._digests[name]
 
+    def diff_id(self, layer: str) -> str:
+        """Return the digest of a layer's uncompressed content, reading each blob only once.
+
+        Raise tar_streams.DAMAGED, ValueError or OSError.
+        """
+        if layer not in self._diff_ids:
+            with oci.blob_path(self.layout, layer).open("rb") as blob:
+                kind = compression.kind_of(blob.peek(4))
+                self._diff_ids[layer] = _digest_of(compression.decompressed(blob, kind)) if kind else layer
+        return self._diff_ids[layer]
+
     def __contains__(self, name: str) -> bool:
         return name in self._digests or name in self._links
 
     def document(self, name: str, kind: documents.Kind) -> Any:
         return oci.document(self.layout, self.digest(name), kind)
+
+
+def _digest_of(layer: IO[bytes]) -> str:
+    digest, size_bytes = hashlib.sha256(), 0
+    with layer:
+        while chunk := layer.read(_CHUNK_BYTES):
+            if (size_bytes := size_bytes + len(chunk)) > MAX_BYTES:
+                raise ValueError(f"a layer is larger than {MAX_BYTES >> 30} GiB")
+            digest.update(chunk)
+    return f"sha256:{digest.hexdigest()}"
 
 
 def images(archive: Archive, origin: str) -> Iterator[tuple[str, str]]:
@@ -179,14 +201,36 @@ def _oci_name(annotations: Mapping[str, str], origin: str) -> str:
 def write_layout(archive: Archive, manifest: str, target: Path) -> None:
     """Create an OCI layout for one image at `target`, hard-linking its blobs.
 
-    Raise ValueError if the image is for another platform.
+    Raise ValueError if the image is for another platform, or a layer is damaged.
     """
     content = oci.document(archive.layout, manifest, documents.MANIFEST)
     oci.check_platform(archive.layout, manifest)
+    _verify_layers(archive, content)
     (target / "blobs/sha256").mkdir(parents=True)
     for digest in {manifest, content["config"]["digest"], *(each["digest"] for each in content["layers"])}:
         os.link(oci.blob_path(archive.layout, digest), oci.blob_path(target, digest))
     oci.write_index(target, manifest)
+
+
+def _verify_layers(archive: Archive, manifest: Mapping[str, Any]) -> None:
+    """Raise ValueError unless the layers match the `diff_ids` of the image's configuration."""
+    config = oci.document(archive.layout, manifest["config"]["digest"], documents.DIFF_IDS)
+    if not (diff_ids := (config.get("rootfs") or {}).get("diff_ids")):
+        return  # a hand-made archive may list none, and releases up to 0.7.0 loaded it
+    layers = [each["digest"] for each in manifest["layers"]]
+    if len(layers) != len(diff_ids):
+        raise _damaged(f"an image has {len(layers)} layers, but {len(diff_ids)} diff_ids")
+    for number, (layer, diff_id) in enumerate(zip(layers, diff_ids, strict=True), 1):
+        try:
+            is_intact = layer == diff_id or archive.diff_id(layer) == diff_id
+        except tar_streams.DAMAGED as error:
+            raise _damaged(f"layer {number} cannot be decompressed ({error})") from error
+        if not is_intact:
+            raise _damaged(f"layer {number} does not match its diff_id in the image's configuration")
+
+
+def _damaged(reason: str) -> ValueError:
+    return ValueError(f"the archive is corrupt: {reason}: save or copy it again")
 
 
 def import_archive(stream: BinaryIO, attempt: Path, name: str, origin: str) -> dict[str, str]:
