@@ -21,7 +21,7 @@ import pytest
 from tests.fuzz.changes import NUMBERS, PIECES, changed_text, changed_value
 from tests.fuzz.outcomes import SECRET, Outcomes
 from tests.fuzz.rounds import rounds
-from tests.unit.image_layouts import Layer, Layout, file, folder, link, packed
+from tests.unit.image_layouts import Layer, Layout, file, folder, link, packed, pipe
 
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.orchestrator import image_names, registries
@@ -35,6 +35,7 @@ PLATFORM = {"os": "linux", "architecture": oci.this_architecture()}
 SETTINGS = {
     "Entrypoint": ["run"],
     "Cmd": ["a", "b"],
+    "Shell": ["sh", "-c"],
     "Env": ["A=1", f"PASSWORD={SECRET}"],
     "WorkingDir": "srv",
     "User": "7:8",
@@ -118,7 +119,7 @@ def changed_header(header: bytes, rng: Random) -> bytes:
 
 
 def random_entries(outside: Path, rng: Random) -> Layer:
-    """Return files, directories, links and whiteouts whose few names often meet."""
+    """Return files, directories, links, pipes and whiteouts whose few names often meet."""
     ways_out = ["../outside", *(slashes + str(outside) for slashes in ("", "/", "//"))]
     entries = []
     for _ in range(rng.randint(1, 4)):
@@ -128,7 +129,7 @@ def random_entries(outside: Path, rng: Random) -> Layer:
             name = parent + rng.choice((".", ".wh.", ".wh..", "\u00e4\0", "\udcff", "n" * 300, "n/" * 1100))
         target = rng.choice(("a", "b", ".", *ways_out))
         symbolic, hard = link(name, target), link(name, f"{target}/f", tarfile.LNKTYPE)
-        entries += rng.choices((file(name), folder(name), symbolic, hard), (3, 3, 5, 1))
+        entries += rng.choices((file(name), folder(name), symbolic, hard, pipe(name)), (3, 3, 5, 1, 1))
     return entries
 
 
@@ -142,7 +143,8 @@ def archive_entries(rng: Random) -> Layer:
         return {"digest": f"sha256:{digest}", "size": len(raw)}
 
     layer = blob(bytes(1024)) | {"mediaType": LAYER}
-    config = blob(encoded(PLATFORM | {"config": {"Cmd": ["run"]}}, rng, 0.2))
+    rootfs = {"diff_ids": [layer["digest"]]}
+    config = blob(encoded(PLATFORM | {"config": {"Cmd": ["run"]}, "rootfs": rootfs}, rng, 0.2))
     kinds = rng.choice((["docker"], ["oci"], ["docker", "oci"]))
     if "docker" in kinds:
         listed = [{"Config": entries[1][0].name, "RepoTags": ["web:1", "me/web"], "Layers": ["layer.tar"]}]
@@ -221,7 +223,7 @@ async def test_configuration_gives_typed_settings_or_an_error(scratch: Path) -> 
         with outcomes.attempt(raw, SECRET if raw.count(SECRET.encode()) == 1 else None):
             image = await store.prepare("web", "task")
             texts = (*image.entrypoint, *image.command, *image.variables, *image.volumes, image.workdir)
-            assert all(isinstance(each, str) for each in texts)
+            assert all(isinstance(each, str) for each in (*texts, *image.shell))
     outcomes.check_shares()
 
 

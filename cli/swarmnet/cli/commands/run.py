@@ -58,6 +58,8 @@ def run(
         env=[setting for file in given["env_files"] for setting in read_environment(file)]
     )
     apply_settings(spec, given)
+    if given["entrypoint"] == "":  # `docker run` then drops the image's entrypoint, unlike `docker service`
+        spec.entrypoint.append("")
     apply_collections(spec, given)
     if not _has_worker(session):
         request = control_pb2.AttachNetworkRequest(ref=network, image=image, command=command)

@@ -272,6 +272,13 @@ def test_run_accepts_the_task_options_of_services(host: Host) -> None:
     assert "No such option" in refused.err
 
 
+def test_run_with_an_empty_entrypoint_drops_the_images(host: Host) -> None:
+    fake = host.worker()
+    fake.pieces = [local_pb2.AttachEvent(ended=True)]
+    assert host.swarmnet("run", "--network", "net", "--entrypoint", "", "my-image", "sh").status == 0
+    assert [list(each.spec.entrypoint) for each in fake.requests["AttachWith"]] == [[""]]
+
+
 def test_run_accepts_docker_run_option_names(host: Host) -> None:
     fake = host.worker()
     fake.pieces = [local_pb2.AttachEvent(ended=True)]

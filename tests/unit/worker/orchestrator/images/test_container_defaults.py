@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from tests.registries import busybox
-from tests.unit.image_layouts import Layout, file, folder, link
+from tests.unit.image_layouts import Layout, file, folder, link, pipe
 from tests.unit.worker.orchestrator.images.test_image_store import tmp_path
 from tests.unit.worker.orchestrator.images.test_shared_layers import FILES, LAYERS
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, namespace
@@ -61,6 +61,17 @@ async def test_task_sees_127_layers_merged(bench: Bench) -> None:
     layout.finish(*(layout.layer(each, compressed=False) for each in layers), config={"User": "app"})
     script = "id -u; ls /many | wc -l; cd /d; test hard -ef kept; find * ! -type d | sort"
     assert await run(bench, script) == ["7", "122", *FILES]
+
+
+async def test_task_has_its_own_copy_of_a_named_pipe(bench: Bench) -> None:
+    layout = Layout(bench.state_dir / "store/app")
+    layout.finish(layout.layer([*busybox(), pipe("log")], compressed=False))
+    script = "echo own >/log & read line </log; echo $line"
+    assert await run(bench, script, read_only=True) == ["own"]
+    (unpacked,) = (bench.state_dir / "images").glob("*/rootfs/log")
+    with open(os.open(unpacked, os.O_RDWR), "wb", buffering=0) as shared:  # noqa: ASYNC230
+        shared.write(b"foreign\n")
+        assert await run(bench, script) == ["own"]
 
 
 async def test_directory_of_a_config_keeps_its_files_and_stays_writable(bench: Bench) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 import signal
 import stat
@@ -14,10 +15,10 @@ import pytest
 from tests.unit.image_layouts import Layout, file, folder, link, packed
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.manager.orchestrator.scheduler_filters import has_image
-from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore, User, arguments_of
+from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, Image, ImageStore, User, arguments_of
 
 pytestmark = pytest.mark.root
 TASK = "task"
@@ -81,6 +82,46 @@ async def test_a_layout_is_unpacked_and_its_configuration_kept(store: ImageStore
     assert image.variables == (DEFAULT_PATH, "A=1")
     assert (image.workdir, image.user) == ("/srv", User(1000, 50))
     assert (await store.prepare("web", TASK)).root == image.root
+
+
+def test_empty_entrypoint_stands_for_none() -> None:
+    image = Image(Path("/"), entrypoint=("wrap",), command=("serve",))
+    assert arguments_of("web", image, [""], ["sh", ""]) == ("sh", "")
+    with pytest.raises(InvalidArgument, match="also discards the command of image web"):
+        arguments_of("web", image, [""], [])
+    reset = Image(Path("/"), entrypoint=("",), command=("serve",))
+    assert arguments_of("web", reset, [], []) == ("serve",)
+    assert arguments_of("web", reset, [], ["sh"]) == ("sh",)
+
+
+@pytest.mark.parametrize("shell", [None, ["/bin/bash", "-c"]])
+async def test_shell_comes_from_the_image(store: ImageStore, layout: Layout, shell: list[str] | None) -> None:
+    layout.finish(layout.layer([file("a")]), config={"Shell": shell})
+    assert (await store.prepare("web", TASK)).shell == tuple(shell or ())
+
+
+@pytest.mark.parametrize(
+    ("machine", "platforms"),
+    [
+        ("x86_64", "amd64/v4 arm64 amd64/v3 amd64*"),
+        ("x86_64", "amd64/v2 amd64/v1* amd64/v3"),
+        ("x86_64", "amd64/v3 amd64/v2*"),
+        ("aarch64", "arm/v7 arm64/v9 arm64/v8.2 arm64/v8*"),
+        ("aarch64", "amd64 arm64/v9 arm64*"),
+    ],
+)
+async def test_index_gives_the_variant_for_the_oldest_processor(
+    store: ImageStore, layout: Layout, monkeypatch: pytest.MonkeyPatch, machine: str, platforms: str
+) -> None:
+    monkeypatch.setattr("platform.machine", lambda: machine)
+    index, manifests = layout.path / "index.json", []
+    for each in platforms.split():
+        layout.finish(layout.layer([file("a")]), config={"Cmd": [each]})
+        architecture, _, variant = each.removesuffix("*").partition("/")
+        platform = {"os": "linux", "architecture": architecture} | ({"variant": variant} if variant else {})
+        manifests.append(json.loads(index.read_bytes())["manifests"][0] | {"platform": platform})
+    index.write_text(json.dumps({"manifests": manifests}))
+    assert (await store.prepare("web", TASK)).command[0].endswith("*")
 
 
 @pytest.mark.parametrize(

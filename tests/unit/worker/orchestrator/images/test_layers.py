@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import gzip
 import io
 import os
 import stat
+import sys
 import tarfile
 from pathlib import Path
 
 import pytest
-from tests.unit.image_layouts import Layer, file, folder, link, packed
+from tests.unit.image_layouts import Layer, file, folder, link, packed, pipe
 
+from swarmnet.worker.orchestrator.images.confinement import confined_to
 from swarmnet.worker.orchestrator.images.layers import Tree, decompressed
 
 pytestmark = pytest.mark.root
@@ -86,6 +89,43 @@ def test_times_modes_and_capabilities_are_preserved(root: Path) -> None:
     assert times == [1_000_000_000, 1_000_000_001, 1_000_000_002]
     assert stat.S_IMODE((root / "bin/serve").stat().st_mode) == 0o4755
     assert os.getxattr(root / "bin/serve", "security.capability") == capabilities
+
+
+def test_pipes_are_kept_and_devices_dropped(root: Path) -> None:
+    log, device = pipe("log", 0o620), link("null", "", tarfile.CHRTYPE)
+    log[0].uid, log[0].gid, log[0].mtime = 7, 8, 1_000_000_000
+    lower = [file("log/old"), pipe("replaced"), pipe("gone")]
+    upper = [log, link("same", "log", tarfile.LNKTYPE), file("replaced"), file(".wh.gone"), device]
+    assert apply(root, lower, upper) == ["replaced"]
+    assert sorted(os.listdir(root)) == ["log", "replaced", "same"]
+    found = (root / "same").lstat()
+    assert (found.st_mode, found.st_nlink) == (stat.S_IFIFO | 0o620, 2)
+    assert (found.st_uid, found.st_gid, found.st_mtime) == (7, 8, 1_000_000_000)
+
+
+def test_long_chain_of_links_is_refused(root: Path) -> None:
+    chain = [link(str(number), str(number + 1)) for number in range(50)]
+    with pytest.raises(OSError, match="Too many levels of symbolic links"):
+        apply(root, [*chain, file("0/a")])
+
+
+def test_nothing_is_imported_from_an_image(root: Path) -> None:
+    library = os.path.dirname(os.__file__)
+    apply(root, [file(f"{library}/{each}.py", b"") for each in ("planted", "encodings/planted")])
+    sys.path_importer_cache.clear()
+    with confined_to(root):
+        with pytest.raises(ImportError):
+            __import__("planted")
+        with pytest.raises(LookupError):
+            codecs.lookup("planted")
+    assert "encodings.planted" not in sys.modules
+
+
+def test_failed_layer_leaves_the_process_where_it_was(root: Path) -> None:
+    before = os.stat("/").st_ino, os.getcwd(), list(sys.meta_path)
+    with pytest.raises(ValueError, match="whiteout named"):
+        apply(root, [file("a/b"), file("a/.wh..")])
+    assert (os.stat("/").st_ino, os.getcwd(), sys.meta_path) == before
 
 
 def _escapes(outside: Path) -> list[Layer]:

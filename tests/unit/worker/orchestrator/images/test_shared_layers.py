@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import hashlib
 import os
 import shutil
 import subprocess
@@ -14,7 +15,7 @@ from tarfile import LNKTYPE
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from tests.unit.image_layouts import Layer, Layout, file, folder, link
+from tests.unit.image_layouts import Layer, Layout, file, folder, link, pipe
 
 from swarmnet.api.v1.images_pb2 import ImagesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse
@@ -127,14 +128,45 @@ async def test_interrupted_sweep_leaves_no_layer_without_its_base(
     assert all(map(Path.is_dir, merged.entry_at(root, root)))
 
 
-async def test_tree_of_an_earlier_release_is_used_and_collected(store: ImageStore, disk: Path) -> None:
-    old = disk / "images" / oci.read(add(store, "app@sha256:1", *LAYERS)).key / "rootfs"
-    old.mkdir(parents=True)
-    assert (await store.prepare("app", "task")).root == old
-    store.release("task")
-    store.keep([])
-    assert (await store.prune())[0] == ["app@sha256:1"]
+async def test_pipes_of_all_layers_reach_a_volume(store: ImageStore, disk: Path) -> None:
+    log = pipe("d/log", 0o620)
+    log[0].uid = 7
+    add(store, "app", [log, pipe("d/gone"), file("d/new")], [file("d/.wh.gone"), pipe("d/new")])
+    root = (await store.prepare("app", "task")).root
+    volumes.prepare(disk / "v", merged.entry_at(root, root / "d"), (0, 0), durable=False)
+    assert sh("stat -c %n:%A:%u v/*", disk).split() == ["v/log:prw--w----:7", "v/new:prw-rw-rw-:0"]
+
+
+def unpack_as_released(layout: Path, cache: Path, size_bytes: int = 1) -> Path:
+    """Create a tree under the key that releases up to 0.7.0 gave the image."""
+    digests = (digest for digest, _ in oci.read(layout).layers)
+    root = cache / hashlib.sha256("\n".join(("2", *digests)).encode()).hexdigest() / "rootfs"
+    root.mkdir(parents=True)
+    (root / "a").write_bytes(bytes(size_bytes))
+    return root
+
+
+async def test_tree_of_an_earlier_release_serves_only_its_tasks(store: ImageStore, disk: Path) -> None:
+    old = unpack_as_released(add(store, "app", [file("a"), pipe("log")]), disk / "images", MIB)
+    store.hold("adopted", old)
+    with pytest.raises(InUse):
+        store.remove("app")
+    assert store.stored()[0].size_bytes > MIB
+    assert ((await store.prepare("app", "new")).root / "log").is_fifo()
+    await store.sweep()
+    assert old.exists()
+    store.release("adopted")
+    await store.sweep()
     assert not old.exists()
+
+
+async def test_tree_of_an_earlier_release_is_used_if_no_other_fits(store: ImageStore, disk: Path) -> None:
+    layout = add(store, "app", [file("a", bytes(12 * MIB))], compressed=True)
+    store.hold("adopted", old := unpack_as_released(layout, disk / "images", 12 * MIB))
+    assert (await store.prepare("app", "new")).root == old
+    store.release("adopted")
+    await store.sweep()
+    assert old.exists()
 
 
 async def test_oldest_unneeded_pulls_are_collected_until_there_is_room(store: ImageStore) -> None:

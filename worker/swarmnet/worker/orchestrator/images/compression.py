@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import os
 import shutil
 import subprocess
 import threading
@@ -50,13 +51,19 @@ class _Zstd(io.RawIOBase):
     """
 
     def __init__(self, stream: BinaryIO) -> None:
+        # zstd reads a file itself. A thread would share the unpacker's chroot, where the C library could open
+        # an image's files on its behalf.
+        if is_file := stream.seekable():
+            os.lseek(stream.fileno(), stream.tell(), os.SEEK_SET)  # the stream may have read ahead
+        source = stream if is_file else subprocess.PIPE
         try:
             self._process = subprocess.Popen(
-                ["zstd", "-dcq"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+                ["zstd", "-dcq"], stdin=source, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
             )
         except FileNotFoundError:
             raise ValueError("the image is compressed with zstd: install zstd on this host") from None
-        threading.Thread(target=self._feed, args=(stream,), daemon=True).start()
+        if not is_file:
+            threading.Thread(target=self._feed, args=(stream,), daemon=True).start()
 
     def _feed(self, stream: BinaryIO) -> None:
         assert self._process.stdin is not None, "stdin is a pipe"

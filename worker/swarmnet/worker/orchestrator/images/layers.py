@@ -1,22 +1,24 @@
 """Extraction of image layers into a directory
 (https://github.com/opencontainers/image-spec/blob/main/layer.md).
 
-Layers are untrusted. No entry can escape the root through its name, a symbolic link or a hard link, or exceed
-the disk space allowed for images.
+Layers are untrusted. They are applied inside a `chroot`, so no entry can escape the root through its name, a
+symbolic link or a hard link. None can exceed the disk space allowed for images.
 """
 
 from __future__ import annotations
 
 import os
+import posixpath
 import shutil
 import tarfile
 from collections.abc import Iterable
-from pathlib import Path, PurePosixPath
+from contextlib import suppress
+from pathlib import Path
 from typing import IO, BinaryIO, Final
 
 from swarmnet.host.system import disk
 from swarmnet.worker.orchestrator.images import compression, tar_streams
-from swarmnet.worker.orchestrator.images.oci import resolve_in_root
+from swarmnet.worker.orchestrator.images.confinement import confined_to
 
 MAX_BYTES: Final = 64 << 30
 """The size limit of one unpacked image."""
@@ -57,143 +59,133 @@ class DiskQuota:
 
 
 class Tree:
-    """A root file system that is built by applying layers to the directory `root`."""
+    """A root file system that is built by applying layers to the directory `root`.
+
+    The public methods confine the whole process to `root` while they run. All other paths are the image's.
+    """
 
     def __init__(self, root: Path, max_bytes: int = MAX_BYTES) -> None:
         self._root = root
-        self._quota = DiskQuota(root, max_bytes)
+        self._quota = DiskQuota(Path("/"), max_bytes)
         self._made: set[str] = set()
-        """The paths that the current layer has created, including their parent directories."""
-        self._folder_times: dict[Path, float] = {}
-        self._last_folder: tuple[str, str] | None = None
-        """The directory that the previous entry created or added a new file to, as named and as resolved.
-
-        Any other entry may add or remove a link, and so change where the name leads.
-        """
+        """The resolved paths that the current layer has created, including their parent directories."""
+        self._folder_times: dict[str, float] = {}
 
     def apply(self, layer: IO[bytes]) -> None:
         """Apply the next layer. Raise tar_streams.DAMAGED, ValueError or OSError."""
         self._made.clear()
-        self._last_folder = None
-        for entry, content in tar_streams.read_entries(layer):
-            if "\0" in entry.name + entry.linkname:
-                raise ValueError(f"the layer entry {entry.name!r} has a NUL character in its name or target")
-            self._quota.take(entry.size)
-            if not self._add_to_last_folder(entry, content):
-                self._last_folder = None
+        with confined_to(self._root):
+            for entry, content in tar_streams.read_entries(layer):
+                if "\0" in entry.name + entry.linkname:
+                    raise ValueError(
+                        f"the layer entry {entry.name!r} has a NUL character in its name or target"
+                    )
+                self._quota.take(entry.size)
                 self._apply(entry, content)
 
     def finish(self) -> None:
         """Set the modification times of directories, which must come last because adding entries changes
         them.
         """
-        for path, at in self._folder_times.items():
-            if resolve_in_root(self._root, str(path.relative_to(self._root))) == path and path.is_dir():
-                os.utime(path, (at, at))
-
-    def _add_to_last_folder(self, entry: tarfile.TarInfo, content: Iterable[bytes]) -> bool:
-        """Add a new file to the last directory without resolving its path, or return False."""
-        parent, _, name = entry.name.rpartition("/")
-        if self._last_folder is None or self._last_folder[0] != parent:
-            return False
-        if not entry.isfile() or name in _NO_NAMES or name.startswith(_WHITEOUT):
-            return False
-        path = f"{self._last_folder[1]}/{name}"
-        try:
-            _create_file(path, entry, content)
-        except FileExistsError:
-            return False
-        self._made.add(path)
-        return True
+        with confined_to(self._root):
+            for path, at in self._folder_times.items():
+                if os.path.isdir(path) and _resolve_folder(path) == path:  # a link may have replaced it
+                    os.utime(path, (at, at))
 
     def _apply(self, entry: tarfile.TarInfo, content: Iterable[bytes]) -> None:
-        name = PurePosixPath("/", entry.name).name
-        folder = resolve_in_root(self._root, str(PurePosixPath(entry.name).parent))
+        folder, name = _locate(entry.name)
         if name == _OPAQUE:
             self._whiteout_children(folder)
         elif name.startswith(_RESERVED):
             return
         elif name.startswith(_WHITEOUT):
-            self._whiteout(folder / _checked(name.removeprefix(_WHITEOUT)))
+            self._whiteout(posixpath.join(folder, _checked(name.removeprefix(_WHITEOUT))))
         elif name:
-            path = folder / _checked(name)
-            if self._depth(path) > _MAX_DEPTH:
+            path = posixpath.join(folder, _checked(name))
+            if path.count("/") > _MAX_DEPTH:
                 raise ValueError(f"an image layer has a path of more than {_MAX_DEPTH} levels")
             self._record(path)
+            self._make_folder(folder)
             self._extract(entry, content, path)
 
-    def _depth(self, path: Path) -> int:
-        return len(path.parts) - len(self._root.parts)
+    def _record(self, path: str) -> None:
+        while path != "/" and path not in self._made:
+            self._made.add(path)
+            path = posixpath.dirname(path)
 
-    def _record(self, path: Path) -> None:
-        while path != self._root and str(path) not in self._made:
-            self._made.add(str(path))
-            path = path.parent
-
-    def _whiteout(self, path: Path) -> None:
+    def _whiteout(self, path: str) -> None:
         """Apply a whiteout: remove what lower layers put at `path`, but keep this layer's entries."""
-        if str(path) not in self._made:
+        if path not in self._made:
             _remove(path)
         else:
             self._whiteout_children(path)
 
-    def _whiteout_children(self, folder: Path) -> None:
-        if folder.is_dir() and not folder.is_symlink():
-            for each in folder.iterdir():
-                self._whiteout(each)
+    def _whiteout_children(self, folder: str) -> None:
+        if _is_folder(folder):
+            for name in os.listdir(folder):
+                self._whiteout(posixpath.join(folder, name))
 
-    def _make_folder(self, folder: Path) -> None:
+    def _make_folder(self, folder: str) -> None:
         """Create and charge the directories that a layer implies without an entry of their own."""
-        if not folder.is_dir():
-            self._make_folder(folder.parent)
+        if not os.path.isdir(folder):
+            self._make_folder(posixpath.dirname(folder))
             self._quota.take(0)
-            folder.mkdir()
+            os.mkdir(folder)
 
-    def _extract(self, entry: tarfile.TarInfo, content: Iterable[bytes], path: Path) -> None:
-        """Create an entry at its resolved path. Skip devices and FIFOs, as each task gets its own /dev."""
-        self._make_folder(path.parent)
+    def _extract(self, entry: tarfile.TarInfo, content: Iterable[bytes], path: str) -> None:
+        """Create an entry at its resolved path. Skip devices, as each task gets its own /dev."""
         if entry.isdir():
             self._extract_folder(entry, path)
         elif entry.isfile():
-            self._extract_file(entry, content, path)
+            _extract_file(entry, content, path)
         elif entry.issym():
             _remove(path)
-            path.symlink_to(entry.linkname)
+            os.symlink(entry.linkname, path)
             _set_metadata(path, entry)
-        elif entry.islnk():
-            to = PurePosixPath("/", entry.linkname)
-            if (source_path := resolve_in_root(self._root, str(to.parent)) / to.name) != path:
-                if str(source_path) not in self._made:  # overlayfs copies a lower layer's file
-                    self._quota.take(source_path.lstat().st_size)
-                _remove(path)
-                os.link(source_path, path, follow_symlinks=False)
+        elif entry.isfifo():
+            _remove(path)
+            os.mkfifo(path, 0o600)
+            _set_metadata(path, entry)
+        elif entry.islnk() and (source := posixpath.join(*_locate(entry.linkname))) != path:
+            if source not in self._made:  # overlayfs copies a lower layer's file
+                self._quota.take(os.lstat(source).st_size)
+            _remove(path)
+            os.link(source, path, follow_symlinks=False)
 
-    def _extract_folder(self, entry: tarfile.TarInfo, path: Path) -> None:
-        try:
-            path.mkdir()
-        except FileExistsError:
-            if path.is_symlink() or not path.is_dir():
-                path.unlink()
-                path.mkdir()
-        else:
-            if self._depth(path) < _MAX_DEPTH:
-                self._last_folder = entry.name, str(path)
+    def _extract_folder(self, entry: tarfile.TarInfo, path: str) -> None:
+        if not _is_folder(path):
+            _remove(path)
+            os.mkdir(path)
         self._folder_times[path] = entry.mtime
         _set_metadata(path, entry)
 
-    def _extract_file(self, entry: tarfile.TarInfo, content: Iterable[bytes], path: Path) -> None:
-        try:
-            _create_file(path, entry, content)
-        except FileExistsError:
-            _remove(path)
-            _create_file(path, entry, content)
-        else:
-            parent, _, name = entry.name.rpartition("/")
-            if name == path.name:  # not so for "a/b/."
-                self._last_folder = parent, str(path.parent)
+
+def _locate(name: str) -> tuple[str, str]:
+    """Split a name in a layer into its resolved directory and its last part, which is empty for the root."""
+    *folders, last = [each for each in name.split("/") if each not in ("", ".")] or [""]
+    return _resolve_folder("/" + "/".join(folders)), last
 
 
-def _create_file(path: Path | str, entry: tarfile.TarInfo, content: Iterable[bytes]) -> None:
+def _resolve_folder(path: str) -> str:
+    """Return a directory's path without symbolic links, which whiteouts need to recognise their own layer."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        os.chdir(path)  # the kernel resolves an existing directory much faster than `realpath`
+        return os.getcwd()
+    try:
+        return os.path.realpath(path)
+    except RecursionError:
+        raise ValueError(f"too many symbolic links in {path}") from None
+
+
+def _extract_file(entry: tarfile.TarInfo, content: Iterable[bytes], path: str) -> None:
+    try:
+        _create_file(path, entry, content)
+    except FileExistsError:
+        _remove(path)
+        _create_file(path, entry, content)
+
+
+def _create_file(path: str, entry: tarfile.TarInfo, content: Iterable[bytes]) -> None:
     """Write a regular file. Raise FileExistsError if anything is at `path`, even a dangling link."""
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
@@ -206,7 +198,7 @@ def _create_file(path: Path | str, entry: tarfile.TarInfo, content: Iterable[byt
         os.close(file)
 
 
-def _set_metadata(file: Path | int, entry: tarfile.TarInfo) -> None:
+def _set_metadata(file: str | int, entry: tarfile.TarInfo) -> None:
     """Set a file's owner, mode, capabilities and time. The owner is first, as chown clears setuid bits."""
     follow = isinstance(file, int)  # Python requires it for a descriptor
     try:
@@ -226,8 +218,13 @@ def _checked(name: str) -> str:
     return name
 
 
-def _remove(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
+def _is_folder(path: str) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+def _remove(path: str) -> None:
+    if _is_folder(path):
         shutil.rmtree(path)
     else:
-        path.unlink(missing_ok=True)
+        with suppress(FileNotFoundError):
+            os.unlink(path)

@@ -7,7 +7,7 @@ import json
 import os
 import platform
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO, Final
 
@@ -20,8 +20,10 @@ _MAX_LINKS: Final = 40
 _MAX_INDICES: Final = 3
 _MAX_DOCUMENT_BYTES: Final = 4 << 20
 """The size limit of an index, manifest or configuration, as in registries."""
-_FORMAT: Final = "2"
+_FORMAT: Final = "3"
 """The version of the unpacked format. Increase it when the same layers would unpack to different files."""
+_EARLIER_FORMAT: Final = "2"
+"""The format of releases up to 0.7.0, which dropped named pipes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,12 @@ class Contents:
 
     config: Mapping[str, Any]
     layers: tuple[tuple[str, str], ...]
+    format: str = _FORMAT
+
+    @property
+    def earlier(self) -> Contents:
+        """The same image as earlier releases unpacked it, on which their tasks may still run."""
+        return replace(self, format=_EARLIER_FORMAT)
 
     @property
     def key(self) -> str:
@@ -41,7 +49,7 @@ class Contents:
     @property
     def keys(self) -> list[str]:
         """The keys of the file systems that the first 0, 1, 2 and more layers unpack to."""
-        made_of = hashlib.sha256(_FORMAT.encode())
+        made_of = hashlib.sha256(self.format.encode())
         keys = [made_of.hexdigest()]
         for digest, _ in self.layers:
             made_of.update(f"\n{digest}".encode())
@@ -166,12 +174,22 @@ def check_platform(layout: Path, manifest: str) -> None:
 
 
 def _pick(manifests: list[dict[str, Any]]) -> dict[str, Any]:
-    architecture = this_architecture()
-    for manifest in manifests:
-        wanted = manifest.get("platform") or {"os": "linux", "architecture": architecture}
-        if (wanted.get("os"), wanted.get("architecture")) == ("linux", architecture):
-            return manifest
-    raise ValueError(f"the image has no variant for linux/{architecture}")
+    """Return the first entry for this host's architecture among those that need the oldest processor."""
+    if not (usable := [each for each in manifests if _is_for_this_host(each)]):
+        raise ValueError(f"the image has no variant for {this_platform()}")
+    return min(usable, key=_processor_level)
+
+
+def _is_for_this_host(manifest: Mapping[str, Any]) -> bool:
+    if not (wanted := manifest.get("platform")):
+        return True
+    return (wanted.get("os"), wanted.get("architecture")) == ("linux", this_architecture())
+
+
+def _processor_level(manifest: Mapping[str, Any]) -> str:
+    """Return a text that sorts by the processor needed: none, then 1 to 4 on amd64, or 8 to 9.x on arm64."""
+    variant: str = (manifest.get("platform") or {}).get("variant") or ""
+    return variant.removeprefix("v")
 
 
 def document(layout: Path, digest: str, kind: documents.Kind) -> Any:

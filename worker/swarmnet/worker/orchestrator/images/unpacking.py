@@ -170,7 +170,9 @@ def run() -> NoReturn:
     layout, attempt, *words = sys.argv[1:]
     layers = list(zip(words[::2], words[1::2], strict=True))
     try:
-        unpack(Path(layout).absolute(), Path(attempt).absolute(), layers)
+        paths = Path(layout).absolute(), Path(attempt).absolute()
+        os.chdir("/")  # the worker's directory may be one that we could not return to after a chroot
+        unpack(*paths, layers)
     except MemoryError:
         sys.exit("unpacking the image needs too much memory")
     except (OSError, ValueError) as error:

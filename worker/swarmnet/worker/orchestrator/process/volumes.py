@@ -160,8 +160,10 @@ def _copy(entry: merged.Entry, target: Path) -> None:
         target.mkdir()
         for each in merged.children(entry):
             _copy(each, target / each[0].name)
+    elif source.is_fifo():
+        os.mkfifo(target, 0o600)
     else:
-        return  # a device, pipe or socket
+        return  # a device or socket
     _copy_metadata(source, target)
 
 
