@@ -19,6 +19,7 @@ from swarmnet.host.system import conntrack_size
 # Daemons inherit this, so a test with a missing image never contacts a registry that it did not start.
 os.environ["SWARMNET_ALLOWED_REGISTRIES"] = "127.0.0.1"
 os.environ.pop("SWARMNET_REGISTRY_MIRROR", None)
+os.environ.pop("DOCKER_AUTH_CONFIG", None)  # CI systems set it
 # Unit tests run parts of a worker as root in the machine's own namespace, whose table they must not resize.
 conntrack_size.SYSCTL = Path("/nonexistent")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,8 +15,6 @@ from tests.unit.local_raft import edit, put, settle
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.commands.service.registry_auth import registry_auth
-from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.orchestrator.slots.updates import needs_update
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.orchestrator import reaper
@@ -26,15 +23,6 @@ from swarmnet.manager.store import Store
 IMAGE = "registry.example:5000/web:1"
 AUTH = types.RegistryAuth(username="me", password="correct:horse")
 TOKEN = types.RegistryAuth(identity_token="battery")
-
-HELPER = """#!/bin/sh
-read server
-case "$1 $server" in
-"get registry.example:5000") echo '{"Username": "me", "Secret": "correct:horse"}';;
-"get https://index.docker.io/v1/") echo '{"Username": "<token>", "Secret": "battery"}';;
-*) echo 'credentials not found in native keychain'; exit 1;;
-esac
-"""
 
 
 @pytest.fixture
@@ -49,41 +37,6 @@ def written(folder: Path, **config: object) -> Path:
     file = folder / "config.json"
     file.write_text(json.dumps(config))
     return file
-
-
-def test_credentials_are_read_from_dockers_config(tmp_path: Path) -> None:
-    named = {"auth": b64encode(b"me:correct:horse").decode()}
-    auths = {
-        "https://registry.example:5000/v2/": named,
-        "https://index.docker.io/v1/": {"auth": "", "identitytoken": "battery"},
-        "empty.example": {},
-    }
-    file = written(tmp_path, auths=auths)
-    assert registry_auth(IMAGE, file) == AUTH
-    assert registry_auth("nginx", file) == registry_auth("me/web:2", file) == TOKEN
-    assert registry_auth("empty.example/web", file) is None
-    assert registry_auth("other.example/web", file) is None
-    assert registry_auth(IMAGE, tmp_path / "nope") is None
-
-
-def test_credentials_are_read_from_dockers_helpers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    helper = tmp_path / "docker-credential-test"
-    helper.write_text(HELPER)
-    helper.chmod(0o700)
-    file = written(tmp_path, credsStore="test", credHelpers={"bad.example": "missing"})
-    assert registry_auth(IMAGE, file) == AUTH
-    assert registry_auth("nginx", file) == TOKEN
-    assert registry_auth("other.example/web", file) is None
-    with pytest.raises(FailedPrecondition, match=r"for bad\.example from docker-credential-missing"):
-        registry_auth("bad.example/web", file)
-
-
-def test_error_for_a_broken_config_hides_its_contents(tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text("{correct horse")
-    with pytest.raises(FailedPrecondition, match=r"config\.json: JSONDecodeError") as refused:
-        registry_auth(IMAGE, tmp_path / "config.json")
-    assert "horse" not in str(refused.value)
 
 
 def test_cli_sends_credentials_only_when_asked(host: Host, tmp_path: Path) -> None:

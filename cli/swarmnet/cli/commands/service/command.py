@@ -100,12 +100,12 @@ def create(session: Session, /, *, detach: bool, quiet: bool, **given: Any) -> N
 def _find_auth(spec: types.ServiceSpec) -> types.RegistryAuth | None:
     if spec.image == HOST:
         return None
-    from swarmnet.cli.commands.service.registry_auth import config_file, registry_auth
+    from swarmnet.cli.commands.service.registry_auth import Logins
 
-    file = config_file()
-    auth = registry_auth(spec.image, file)
+    logins, registry = Logins(), registry_of(spec.image)
+    auth = logins.for_image(spec.image)
     if auth is None:
-        _warn([f"{file} has no credentials for {registry_of(spec.image)}; pulling the image anonymously"])
+        _warn([f"{logins.file} has no credentials for {registry}; pulling the image anonymously"])
     return auth
 
 

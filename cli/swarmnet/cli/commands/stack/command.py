@@ -56,16 +56,17 @@ def deploy(session: Session, *, files: tuple[str, ...], prune: bool, with_regist
     Example:
       swarmnet stack deploy -c stack.yml shop
     """
-    from swarmnet.cli.commands.service.registry_auth import config_file, registry_auth
+    from swarmnet.cli.commands.service.registry_auth import Logins
     from swarmnet.cli.commands.stack.deploy import Deployment, DeployOptions
     from swarmnet.cli.commands.stack.files import folder_of, read
     from swarmnet.core.docker.compose.plan import Plan
 
     check_name(name, "stack")
     stack_ = _load(files)
+    logins = Logins() if with_registry_auth else None
     options = DeployOptions(
         read=lambda file: read(folder_of(files), file),
-        auth=lambda spec: registry_auth(spec.image, config_file()) if with_registry_auth else None,
+        auth=lambda spec: logins.for_image(spec.image) if logins else None,
         prune=prune,
         resolve_image=resolve_image == "always",
     )
