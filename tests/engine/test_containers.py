@@ -207,8 +207,14 @@ async def test_private_image_needs_registry_auth(bench: Bench) -> None:
         assert "no basic auth credentials" in (await bench.reached(types.TASK_STATE_REJECTED)).message
         bench.containers.forget(TASK)
         await bench.until(lambda: TASK not in bench.containers.statuses())
+        service_spec = types.ServiceSpec(name="web", registry_auth="auth")
+        expired = types.RegistryAuth(username=registry.USER, password="expired").SerializeToString()
+        bench.start("true", image=registry.IMAGE, service_spec=service_spec, blobs={"auth": expired})
+        rejected = await bench.reached(types.TASK_STATE_REJECTED)
+        assert rejected.message.endswith("`swarmnet service update --with-registry-auth web`")
+        bench.containers.forget(TASK)
+        await bench.until(lambda: TASK not in bench.containers.statuses())
         auth = types.RegistryAuth(username=registry.USER, password=registry.PASSWORD)
-        service_spec = types.ServiceSpec(registry_auth="auth")
         bench.start(
             "true", image=registry.IMAGE, service_spec=service_spec, blobs={"auth": auth.SerializeToString()}
         )

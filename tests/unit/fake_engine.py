@@ -6,6 +6,7 @@ Tests against a real engine are in tests/engine.
 from __future__ import annotations
 
 import asyncio
+import json
 import struct
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -51,6 +52,7 @@ class FakeEngine:
         self.containers: list[dict[str, Any]] = []
         self.images: set[str] = set()
         self.pulls: list[str] = []
+        self.pull_error = ""
         self.hangs = False
         self.unreadable = False
         """If true, the engine responds but fails all container requests except deletion."""
@@ -106,6 +108,9 @@ class FakeEngine:
         if what == "images/create":
             name = request.query["fromImage"]
             self.pulls.append(name)
+            if self.pull_error:
+                body = json.dumps({"message": self.pull_error}).encode()
+                return web.Response(body=body, status=500, content_type="application/json")
             await asyncio.sleep(0.05)
             self.images.add(name)
         elif what == "images/load":

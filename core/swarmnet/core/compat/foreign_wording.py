@@ -1,7 +1,8 @@
-"""Failures that other programs report only as text: the Docker engine, etcd, Consul, gRPC and OpenSSL."""
+"""Failures that other programs report only as text: the Docker engine, etcd, Consul, gRPC and libraries."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -31,6 +32,13 @@ def docker_failed_in_driver(error: str, plugins: Iterable[str]) -> bool:
 
 def docker_lacks_network_owner(error: str) -> bool:
     return "cannot join network" in error
+
+
+def docker_pull_denied(message: str) -> bool:
+    """Report whether the engine's error says that a registry wants credentials, or other ones."""
+    signs = ("denied", "unauthorized", "403 forbidden", "no basic auth credentials", "invalid_grant")
+    text = message.lower().replace("permission denied", "")  # that is about the engine's files
+    return any(each in text for each in signs)
 
 
 def docker_refuses_api_version(message: str) -> bool:
@@ -63,6 +71,12 @@ def etcd_token_expired(details: str) -> bool:
 
 def grpc_never_connected(details: str) -> bool:
     return "failed to connect to all addresses" in details
+
+
+def proxy_tunnel_status(error: str) -> int:
+    """Return the HTTP status with which a proxy refused CONNECT, from the error of http.client, or 0."""
+    found = re.match(r"Tunnel connection failed: (\d+)", error)
+    return int(found[1]) if found else 0
 
 
 def tls_peer_rejected_certificate(reason: str) -> bool:

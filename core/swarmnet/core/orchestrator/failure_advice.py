@@ -73,6 +73,14 @@ def image_advice(rejected: types.Task) -> str:
     return ""
 
 
+def login_advice(service: str) -> str:
+    """Return how a service gets new registry credentials. It has no full stop, as it ends a task's error."""
+    return (
+        "Log in with `docker login`, and run "
+        f"`swarmnet service update --with-registry-auth {shlex.quote(service)}`"
+    )
+
+
 def blocked_advice(service: str) -> str:
     """Return the advice for an update whose new task could start nowhere."""
     return (

@@ -19,7 +19,7 @@ from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.orchestrator.registries import repository_and_reference
 from swarmnet.host.registry import settings
 from swarmnet.host.registry.endpoint import Endpoint, chunks
-from swarmnet.host.registry.failures import Temporary
+from swarmnet.host.registry.failures import Denied, Temporary
 from swarmnet.host.system import disk
 
 T = TypeVar("T")
@@ -57,7 +57,8 @@ class Repository:
     """The repository of `image`. `credentials` has the fields of the API's RegistryAuth that are set.
 
     Methods raise ValueError if the registry refuses or sends wrong data, and its subclass Temporary if it
-    stays unavailable. They may be called from several threads.
+    stays unavailable. The error's cause is Denied if any server refused the credentials. Methods may be
+    called from several threads.
     """
 
     def __init__(self, image: str, credentials: Mapping[str, str], patience: Patience) -> None:
@@ -131,12 +132,13 @@ class Repository:
                     return result
             message = "; ".join(map(str, errors))
             asked_s = [each.retry_after_s for each in errors if isinstance(each, Temporary)]
+            denial = next((each for each in errors if isinstance(each, Denied)), None)
             if not asked_s:
-                raise ValueError(message)
+                raise ValueError(message) from denial
             if position() > furthest:
                 pauses, furthest = iter((0.0, *self._patience.pauses_s)), position()
             if (pause_s := next(pauses, None)) is None or min(asked_s) > self._patience.max_wait_s:
-                raise Temporary(message, min(asked_s))
+                raise Temporary(message, min(asked_s)) from denial
             time.sleep(min(asked_s) + pause_s * random.SystemRandom().uniform(0.75, 1.25))
 
 
@@ -189,18 +191,26 @@ def _append(
 def serve(job: Callable[[Repository], None], patience: Patience = _PULL) -> None:
     """Run `job` as a subprocess of `jobs.run`. On failure, exit with the reason as the last line.
 
-    With the status EX_TEMPFAIL, that line starts with the seconds that the registry asks to wait.
+    With the status EX_TEMPFAIL, that line starts with the seconds that the registry asks to wait. An earlier
+    line `denied` says that the credentials were refused.
     """
     image, credentials = json.load(sys.stdin)
     try:
         job(Repository(image, credentials, patience))
     except Temporary as error:
+        _report_denial(error)
         say(f"{error.retry_after_s} {' '.join(str(error).split())}")
         sys.exit(os.EX_TEMPFAIL)
     except (OSError, ValueError, SwarmnetError) as error:
+        _report_denial(error)
         disk.exit_with(error)
     except (KeyError, TypeError, AttributeError, RecursionError, MemoryError) as error:
         sys.exit(f"the registry's response is malformed: {error!r}")
+
+
+def _report_denial(error: Exception) -> None:
+    if isinstance(error.__cause__, Denied):
+        say("denied")
 
 
 def say(line: str) -> None:

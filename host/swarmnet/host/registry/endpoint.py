@@ -20,10 +20,17 @@ from urllib.parse import urlencode, urljoin, urlsplit
 
 import requests
 from requests.adapters import HTTPAdapter
-from requests.utils import get_environ_proxies
 
 from swarmnet.host.registry import settings
-from swarmnet.host.registry.failures import Temporary, explained, reason_in, retry_after
+from swarmnet.host.registry.failures import (
+    Denied,
+    Temporary,
+    explained,
+    proxy_refusal,
+    reason_in,
+    retry_after,
+)
+from swarmnet.host.registry.proxies import Proxy, proxy_for
 
 _MAX_REQUESTS: Final = 15
 """The limit on the redirects and challenges that one request may lead to."""
@@ -38,7 +45,7 @@ _Origin = tuple[str, str | None, int]
 class Endpoint:
     """The repository `path` on `server`. A request fails after `silence_s` without data.
 
-    Methods raise ValueError or its subclass Temporary, and may be called from several threads.
+    Methods raise ValueError or its subclasses Temporary and Denied, and may be called from several threads.
     """
 
     def __init__(self, server: str, path: str, credentials: Mapping[str, str], silence_s: float) -> None:
@@ -58,44 +65,71 @@ class Endpoint:
         if (left_s := until - time.monotonic()) > 0:
             raise Temporary(failure, left_s)
         address = f"{self.server}/v2/{self._path}/{resource}"
-        if not self._scheme and settings.allows_http(self.server):
-            try:
-                return self._follow(method, f"https://{address}", headers)
-            except Temporary:
-                if self._scheme:
-                    raise
-            return self._follow(method, f"http://{address}", headers)
+        if not self._has_answered() and settings.allows_http(self.server):
+            return self._try_both_schemes(method, address, headers)
         return self._follow(method, f"{self._scheme or 'https'}://{address}", headers)
 
     def refusal(self, response: requests.Response, reference: str = "") -> ValueError:
         """Return the error for a response about a tag or digest or, without one, from the token server."""
         status, host = response.status_code, _server_in(response.url)
         who = host if reference else f"the token server {host}"
+        # Without TLS, a proxy's own answer cannot be told from the server's.
+        proxy = proxy_for(response.url) if urlsplit(response.url).scheme == "http" else None
+        if proxy and status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+            return Temporary(proxy_refusal(status, host, proxy))
+        if proxy:
+            who += f" or {proxy}"
+        # OAuth refuses an expired identity token with 400 (RFC 6749, section 5.2).
+        is_bad_grant = status == HTTPStatus.BAD_REQUEST and response.request.method == "POST"
+        failure = ValueError
         if status == HTTPStatus.NOT_FOUND and reference:
             text = f"{self._path}{'@' if ':' in reference else ':'}{reference} was not found in {who}"
-        elif status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            cause = "it needs --with-registry-auth"
-            if self._credentials:
-                cause = "the credentials are wrong or have expired"
-            text = f"{who} denied access to {self._path}: it does not exist, or {cause}"
+        elif status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN) or is_bad_grant:
+            text = f"{who} denied access to {self._path}: it does not exist, or "
             if reference and _origin(response.url) != _origin(f"{self._scheme}://{self.server}"):
                 text = f"{self.server} redirected to {who}, which gets no credentials and denied access"
+            elif self._credentials:
+                text, failure = f"{text}the credentials are wrong or have expired", Denied
+            else:
+                text += "it needs --with-registry-auth"
         elif status == HTTPStatus.TOO_MANY_REQUESTS:
             text = f"the rate limit of {who} is reached: wait"
             text += "" if self._credentials else ", or use --with-registry-auth"
         else:
             text = f"{who} answered with HTTP status {status}"
-        secrets = [each.partition(" ")[2] for each in (self._basic, *self._authorizations.values())]
-        secrets += [self._credentials.get(each, "") for each in ("password", "identity_token")]
         with suppress(ValueError):
-            if reason := reason_in(b"".join(chunks(response, _MAX_ANSWER_BYTES)), secrets):
+            if reason := reason_in(b"".join(chunks(response, _MAX_ANSWER_BYTES)), self._secrets(proxy)):
                 text += f' ("{reason}")'
         busy = status in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
         if not busy and status < HTTPStatus.INTERNAL_SERVER_ERROR:
-            return ValueError(text)
+            return failure(text)
         wait_s = retry_after(response.headers)
         self._pause = max(self._pause, (time.monotonic() + wait_s, text))
         return Temporary(text, wait_s)
+
+    def _has_answered(self) -> bool:
+        return bool(self._scheme)
+
+    def _secrets(self, proxy: Proxy | None) -> list[str]:
+        secrets = [each.partition(" ")[2] for each in (self._basic, *self._authorizations.values())]
+        secrets += [self._credentials.get(each, "") for each in ("password", "identity_token")]
+        return secrets + (proxy.secrets if proxy else [])
+
+    def _try_both_schemes(self, method: str, address: str, headers: Mapping[str, str]) -> requests.Response:
+        """Make the first request to a server that may use HTTP, which it gets if HTTPS has no answer."""
+        try:
+            return self._follow(method, f"https://{address}", headers)
+        except Temporary as error:
+            if self._has_answered():
+                raise
+            with_tls = str(error)
+        try:
+            return self._follow(method, f"http://{address}", headers)
+        except Temporary as error:
+            if self._has_answered() or str(error) == with_tls or not proxy_for(f"https://{address}"):
+                raise
+            # The server may well use TLS, and only its proxy be at fault.
+            raise Temporary(f"{with_tls}; without TLS, {error}") from None
 
     def _follow(self, method: str, url: str, headers: Mapping[str, str]) -> requests.Response:
         home, challenged = _origin(url), set()
@@ -156,17 +190,18 @@ class Endpoint:
         if urlsplit(url).scheme != "https" and not allows_http:
             raise ValueError(f"{self.server} refers to {host} without TLS: see {settings.INSECURE}")
         present = {name: value for name, value in headers.items() if value}
-        with explained(host):
+        proxy = proxy_for(url)
+        with explained(host, proxy):
             request = requests.Request(method, url, _HEADERS | present, data=form).prepare()
-            proxies = {} if settings.is_loopback(host) else get_environ_proxies(url)
-            transport = self._transport(self.server, host, trusted=trusted)
+            proxies = {"all": proxy.url} if proxy else {}
+            transport = self._transport(self.server, host, proxy, trusted=trusted)
             return transport.send(request, stream=True, timeout=self._silence_s, proxies=proxies)
 
 
 def chunks(response: requests.Response, max_bytes: int) -> Iterator[bytes]:
     """Yield a response's body. Raise ValueError if it is too long, and Temporary if it breaks off."""
     server, received = _server_in(response.url), 0
-    with explained(server):
+    with explained(server, proxy_for(response.url)):
         for chunk in response.iter_content(_CHUNK_BYTES):
             if (received := received + len(chunk)) > max_bytes:
                 raise ValueError(f"{server} sent more than {max_bytes} bytes")
@@ -209,8 +244,9 @@ def _origin(url: str) -> _Origin:
 class _Transport(HTTPAdapter):
     """Connections to `host`, with its CAs and the registry's, and its client certificate if `trusted`."""
 
-    def __init__(self, registry: str, host: str, *, trusted: bool) -> None:
+    def __init__(self, registry: str, host: str, proxy: Proxy | None, *, trusted: bool) -> None:
         super().__init__()
+        self._proxy_login = proxy.basic_login if proxy else ""
         self._tls = ssl.create_default_context()
         # Python 3.13 would refuse a CA without a key usage, as `openssl req -x509` makes it.
         self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -227,6 +263,10 @@ class _Transport(HTTPAdapter):
     def build_connection_pool_key_attributes(self, request: Any, verify: Any, cert: Any = None) -> Any:
         host, pool = super().build_connection_pool_key_attributes(request, verify, cert)
         return host, {**pool, "ssl_context": self._tls}
+
+    def proxy_headers(self, proxy: str) -> dict[str, str]:
+        """Send the login's own bytes, as Docker does. The base class can encode only Latin-1."""
+        return {"Proxy-Authorization": f"Basic {self._proxy_login}"} if self._proxy_login else {}
 
     def cert_verify(self, conn: Any, url: Any, verify: Any, cert: Any) -> None:
         """Leave verification to the TLS context. The base class would add its own bundle of CAs."""

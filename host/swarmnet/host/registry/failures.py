@@ -9,11 +9,14 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from email.utils import mktime_tz, parsedate_tz
+from http import HTTPStatus
 from typing import Final
 
 import requests
 
+from swarmnet.core.compat import foreign_wording
 from swarmnet.host.registry import settings
+from swarmnet.host.registry.proxies import Proxy, with_proxy
 
 _MAX_REASON_CHARS: Final = 250
 _MAX_RETRY_AFTER_S: Final = 3600.0
@@ -25,6 +28,10 @@ class Temporary(ValueError):
     def __init__(self, message: str, retry_after_s: float = 0.0) -> None:
         super().__init__(message)
         self.retry_after_s = retry_after_s
+
+
+class Denied(ValueError):
+    """A refusal of the credentials, which new ones may overcome."""
 
 
 def retry_after(headers: Mapping[str, str]) -> float:
@@ -62,31 +69,69 @@ def reason_in(body: bytes, secrets: Iterable[str]) -> str:
 
 
 @contextmanager
-def explained(server: str) -> Iterator[None]:
+def explained(server: str, proxy: Proxy | None) -> Iterator[None]:
     """Replace the errors of requests, which may quote a token or a signed URL, with ValueError."""
+    if proxy and not proxy.address:
+        raise Temporary(f"{proxy.variable} is malformed: write it as http://[USER:PASSWORD@]HOST:PORT")
     try:
         yield
     except requests.RequestException as error:
-        cause = _root_cause(error)
+        if proxy and (fault := _proxy_fault(error, server, proxy)):
+            raise Temporary(fault) from None
+        cause, who = _root_cause(error), with_proxy(server, proxy)
         if isinstance(cause, ssl.SSLCertVerificationError):
-            raise ValueError(  # noqa: TRY004
-                f"the certificate of {server} is not trusted ({cause.verify_message}): save a private CA as "
+            failure = Temporary if proxy else ValueError  # the certificate may be the proxy's own
+            raise failure(
+                f"the certificate of {who} is not trusted ({cause.verify_message}): save a private CA as "
                 f"{settings.certificate_folder(server)}/ca.crt on every node"
             ) from None
         if isinstance(cause, ssl.SSLError):
             advice = f"if it uses HTTP, list it in {settings.INSECURE}"
-            raise Temporary(f"TLS with {server} failed ({cause.reason}): {advice}") from None
+            raise Temporary(f"TLS with {who} failed ({cause.reason}): {advice}") from None
         if isinstance(cause, OSError) and not isinstance(cause, requests.RequestException):
-            raise Temporary(f"cannot reach {server}: {cause.strerror or cause}") from None
+            raise Temporary(f"cannot reach {who}: {cause.strerror or cause}") from None
         raise Temporary(
-            f"the response of {server} is incomplete or malformed ({type(error).__name__})"
+            f"the response of {who} is incomplete or malformed ({type(error).__name__})"
         ) from None
+
+
+def proxy_refusal(status: int, server: str, proxy: Proxy) -> str:
+    """Explain the HTTP status with which a proxy has answered in place of the server."""
+    if status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+        return (
+            f"{proxy} did not connect to {server} (HTTP status {status}): "
+            "check the name and the proxy's rules, or list it in NO_PROXY"
+        )
+    if proxy.login:
+        return f"{proxy} refused its user and password: correct them in {proxy.variable}"
+    return f"{proxy} needs a login: write {proxy.variable} as {proxy.scheme}://USER:PASSWORD@{proxy.address}"
+
+
+def _proxy_fault(error: requests.RequestException, server: str, proxy: Proxy) -> str:
+    """Explain a failure that is certainly the proxy's. Return "" for any other."""
+    cause = _root_cause(error)
+    if isinstance(error, requests.exceptions.InvalidSchema):
+        return f"{proxy} uses SOCKS, which is not supported: use an HTTP proxy, or list {server} in NO_PROXY"
+    if status := foreign_wording.proxy_tunnel_status(str(cause)):
+        return proxy_refusal(status, server, proxy)
+    # urllib3 also blames the proxy if the server behind it hangs up.
+    if not isinstance(error, requests.exceptions.ProxyError) or isinstance(cause, ConnectionResetError):
+        return ""
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        advice = "add its CA to the host's trusted certificates"
+        return f"the certificate of {proxy} is not trusted ({cause.verify_message}): {advice}"
+    if isinstance(cause, ssl.SSLError):
+        advice = f"if it uses HTTP, begin {proxy.variable} with http://"
+        return f"TLS with {proxy} failed ({cause.reason}): {advice}"
+    return f"cannot reach {proxy}: {cause.strerror or cause}" if isinstance(cause, OSError) else ""
 
 
 def _root_cause(error: BaseException) -> BaseException:
     """Return the socket or TLS error that requests and urllib3 have wrapped."""
     while type(error).__module__.startswith(("requests", "urllib3")):
-        if (inner := error.__cause__ or error.__context__) is None:
+        # A TLS error in a proxy's tunnel is only an argument of its wrapper.
+        wrapped = next((each for each in error.args if isinstance(each, BaseException)), None)
+        if (inner := error.__cause__ or error.__context__ or wrapped) is None:
             break
         error = inner
     return error

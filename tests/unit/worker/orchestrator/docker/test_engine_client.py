@@ -13,7 +13,7 @@ from tests.waiting import until_notified
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecSpec
-from swarmnet.core.errors import DeadlineExceeded
+from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition
 from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.docker import containers, engine_attachments, holder
 from swarmnet.worker.orchestrator.docker.client import Engine
@@ -222,6 +222,32 @@ async def test_tasks_of_one_image_pull_it_once(engine: FakeEngine, tmp_path: Pat
         await asyncio.gather(*(factory.provide(spec) for _ in range(10)))
     assert engine.pulls == ["load", "nginx"]
     await client.close()
+
+
+@pytest.mark.parametrize(
+    ("error", "credentials", "advice"),
+    [
+        ("denied: Your authorization token has expired.", "id", "service update --with-registry-auth web`"),
+        ("unexpected status from HEAD request: 403 Forbidden", "id", "update --with-registry-auth web`"),
+        ("pull access denied for app", "", "its service needs --with-registry-auth"),
+        ("open /var/lib/docker/tmp/a: permission denied", "id", "permission denied"),
+        ("Get https://a.test/v2/: Proxy Authentication Required", "id", "Proxy Authentication Required"),
+    ],
+)
+async def test_only_a_denied_pull_gets_advice_about_credentials(
+    engine: FakeEngine, tmp_path: Path, error: str, credentials: str, advice: str
+) -> None:
+    engine.pull_error = error
+    client = Engine(engine.url)
+    backend = EngineContainers(client, tmp_path, SecretFiles(tmp_path / "files"), lambda: None, tmp_path)
+    service = types.ServiceSpec(name="web", registry_auth=credentials)
+    spec = TaskSpec("t", "web.1", "web.1", "web", "app", (), (), 1, tmp_path, service)
+    async with engine.serving():
+        with pytest.raises(FailedPrecondition) as raised:
+            await backend.prepare(spec, lambda _: None)
+    await client.close()
+    assert raised.value.message.startswith(f"the container engine refused: {error}")
+    assert raised.value.message.endswith(advice)
 
 
 async def test_attachment_is_released_even_if_engine_never_answers_wait(
