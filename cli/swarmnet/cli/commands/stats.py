@@ -51,8 +51,8 @@ _SHORTEST_NAME: Final = 8
 def stats(session: Session, tasks: Sequence[str], *, no_stream: bool, no_trunc: bool, format_: str) -> None:
     """Display a live stream of the resource usage of tasks.
 
-    100% is one CPU. Memory excludes the page cache. With --no-stream, the exit status is 2 if a node does not
-    respond.
+    100% is one CPU. Memory excludes the inactive page cache. With --no-stream, the exit status is 2 if a node
+    does not respond.
 
     \b
     Example:

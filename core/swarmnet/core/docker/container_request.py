@@ -76,11 +76,8 @@ def _read_privileges(spec: types.ServiceSpec, container: Fields) -> None:
     spec.cap_add.extend(container.texts("CapabilityAdd"))
     spec.cap_drop.extend(container.texts("CapabilityDrop"))
     added = {name.upper().removeprefix("CAP_") for name in spec.cap_add}
-    if privileges.flag("NoNewPrivileges") and MAY_GAIN in added:  # otherwise it is always enforced
-        raise InvalidArgument(
-            f"cannot enforce NoNewPrivileges: capability {MAY_GAIN} allows tasks to gain privileges",
-            hint="Remove the capability or NoNewPrivileges.",
-        )
+    # Without that capability it holds anyway, and storing it would replace the tasks of earlier releases.
+    spec.no_new_privileges = privileges.flag("NoNewPrivileges") and MAY_GAIN in added
     spec.read_only = container.flag("ReadOnly")
     for each in container.objects("Ulimits"):
         spec.ulimits.add(name=each.text("Name"), soft=each.number("Soft"), hard=each.number("Hard"))

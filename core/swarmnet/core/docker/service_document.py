@@ -119,6 +119,7 @@ def _optional_fields(spec: types.ServiceSpec) -> Mapping[str, Any]:
         "Command": list(spec.entrypoint),
         "CapabilityAdd": list(spec.cap_add),
         "CapabilityDrop": list(spec.cap_drop),
+        "Privileges": {"NoNewPrivileges": True} if spec.no_new_privileges else {},
         "TTY": spec.tty,
         "OpenStdin": spec.open_stdin,
         "OomScoreAdj": spec.oom_score_adj,

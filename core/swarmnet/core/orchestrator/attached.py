@@ -17,7 +17,7 @@ from swarmnet.core.network import policy
 
 _RESOURCES: Final = "env mounts limits ulimits sysctls dns oom_score_adj"
 _PROCESS: Final = "user groups workdir entrypoint init no_init health stop_signal stop_grace_period"
-_PRIVILEGES: Final = "cap_add cap_drop read_only container_labels"
+_PRIVILEGES: Final = "cap_add cap_drop no_new_privileges read_only container_labels"
 RUN_SPEC_FIELDS: Final = frozenset(" ".join((_RESOURCES, _PROCESS, _PRIVILEGES)).split())
 """The ServiceSpec fields that the command of `swarmnet run` may set."""
 EXTERNAL_IMAGE: Final = "@external"

@@ -5,8 +5,11 @@ Names and numbers follow capabilities(7), getrlimit(2) and sysctl(8), spelled as
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from posixpath import normpath
 from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
 
 
 def _words(text: str) -> list[str]:
@@ -42,6 +45,13 @@ MAY_GAIN: Final = "SETUID"
 such as sudo and programs with file capabilities gain no privileges.
 """
 ALL: Final = "ALL"
+ROOT_ONLY_IF_RESTORED: Final = frozenset(_words("CHOWN DAC_OVERRIDE FOWNER FSETID SETFCAP SETGID SETPCAP"))
+"""The default capabilities over files and identities. A service that drops one and adds it back means to keep
+it for root, so another user does not get it.
+"""
+
+_USABLE_IN_DEV: Final = frozenset(_words("null zero full random urandom tty shm mqueue hugepages log"))
+"""The devices that every task has, and the entries of a host's /dev that are no devices."""
 
 _RESOURCES: Final = _words(
     "cpu fsize data stack core rss nproc nofile memlock as locks sigpending msgqueue nice rtprio rttime"
@@ -73,6 +83,26 @@ def capabilities_of(added: Iterable[str], dropped: Collection[str]) -> list[int]
     """Return the numbers of a task's capabilities: the defaults minus `dropped`, plus `added`."""
     kept = frozenset() if ALL in dropped else DEFAULT_CAPABILITIES - frozenset(dropped)
     return sorted(_CAPABILITIES.index(name) for name in kept | frozenset(added))
+
+
+def user_capabilities(spec: types.ServiceSpec) -> list[int]:
+    """Return the numbers of the capabilities that a process task has if its user is not root."""
+    is_all_dropped = ALL in spec.cap_drop
+    restored = {name for name in ROOT_ONLY_IF_RESTORED if is_all_dropped or name in spec.cap_drop}
+    return capabilities_of(set(spec.cap_add) - restored - {MAY_GAIN}, [ALL])
+
+
+def may_gain(spec: types.ServiceSpec) -> bool:
+    """Report whether setuid programs and file capabilities take effect in a task."""
+    return MAY_GAIN in spec.cap_add and not spec.no_new_privileges
+
+
+def host_devices(spec: types.ServiceSpec) -> Iterator[str]:
+    """Yield the sources of the bind mounts that name devices which a task cannot open."""
+    for mount in (each for each in spec.mounts if each.type == types.MOUNT_TYPE_BIND):
+        top, _, inside = normpath(mount.source).strip("/").partition("/")
+        if top == "dev" and inside.partition("/")[0] not in _USABLE_IN_DEV:
+            yield mount.source
 
 
 def is_namespaced(sysctl: str) -> bool:

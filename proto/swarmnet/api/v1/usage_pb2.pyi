@@ -87,7 +87,7 @@ class TaskUsage(_message.Message):
     error: _builtins.str
     """why the usage is unavailable"""
     memory_bytes: _builtins.int
-    """private memory of its processes, excluding file-backed pages"""
+    """as in `docker stats`: all its memory except the inactive page cache"""
     memory_limit_bytes: _builtins.int
     """the task's limit, or else the node's total memory"""
     received_bytes: _builtins.int

@@ -143,6 +143,16 @@ def test_capabilities_are_the_same_in_any_spelling() -> None:
     assert (list(spec.cap_add), list(spec.cap_drop)) == (["KILL"], ["NET_RAW"])
 
 
+@pytest.mark.parametrize(
+    ("dropped", "added"), [(["CHOWN"], []), (["ALL", "CHOWN"], ["CHOWN"]), ([], ["CHOWN"])]
+)
+def test_restoring_a_file_capability_does_not_give_it_to_every_user(
+    dropped: list[str], added: list[str]
+) -> None:
+    spec = updated("--cap-add chown", cap_drop=dropped)
+    assert (list(spec.cap_add), list(spec.cap_drop)) == (added, dropped[:-1])
+
+
 def test_cap_add_all_cancels_cap_drop_all() -> None:
     """As in docker, this is the only way to restore the default capabilities."""
     assert updated("--cap-add ALL", cap_drop=["ALL"]) == types.ServiceSpec(name="web")

@@ -82,6 +82,26 @@ def test_ignored_keys_produce_dockers_warnings() -> None:
     assert ignored_key_warnings(read("base.yml")) == []
 
 
+@pytest.mark.parametrize(
+    ("options", "added", "is_stored", "is_warned_of"),
+    [
+        ("[no-new-privileges]", "SETUID", True, False),
+        ("[no-new-privileges:true, label:disable]", "cap_setuid", True, True),
+        ("[No-New-Privileges=True]", "SETUID", True, False),
+        ("[no-new-privileges: true]", "SETUID", True, False),
+        ("[no-new-privileges, no-new-privileges:false]", "SETUID", False, False),
+        ("[no-new-privileges:maybe]", "SETUID", False, True),
+        ("[no-new-privileges:true]", "CHOWN", False, False),  # it holds anyway, and no task is replaced
+    ],
+)
+def test_no_new_privileges_is_honoured(options: str, added: str, is_stored: bool, is_warned_of: bool) -> None:
+    text = f"services: {{web: {{image: web, cap_add: [{added}], security_opt: {options}}}}}"
+    stack = read_stack([yaml.safe_load(text)], CONTEXT)
+    (request,) = Plan("st", stack).services({})
+    assert service_request(request).spec.no_new_privileges is is_stored
+    assert ignored_key_warnings(stack) == ["Ignoring unsupported options: security_opt"] * is_warned_of
+
+
 def test_external_objects_are_not_created() -> None:
     plan = Plan("st", read("tools.yml"))
     assert {kind: plan.external(kind) for kind in ("networks", "secrets", "configs")} == {

@@ -142,10 +142,6 @@ def test_keys_are_case_insensitive_and_returned_in_dockers_case() -> None:
 @pytest.mark.parametrize(
     ("body", "named"),
     [
-        (
-            service_with_container(Privileges={"NoNewPrivileges": True}, CapabilityAdd=["CAP_SETUID"]),
-            "cannot enforce NoNewPrivileges",
-        ),
         (service_with_container(Privileges={"Seccomp": {"Mode": "unconfined"}}), "Seccomp"),
         (service_with_container(Mounts=[{"Type": "npipe", "Target": "/x"}]), "type 'npipe'"),
         (

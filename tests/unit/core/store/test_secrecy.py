@@ -32,7 +32,8 @@ PUBLIC = {
         "name image mode replicas networks restart labels constraints stop_grace_period update rollback "
         "limits reservations placement_preferences max_replicas_per_node mounts health stop_signal "
         "hostname user workdir secrets configs endpoint force_update cap_add cap_drop read_only ulimits "
-        "sysctls dns init no_init groups container_labels aliases registry_auth mesh max_concurrent tty "
+        "sysctls dns init no_init no_new_privileges "
+        "groups container_labels aliases registry_auth mesh max_concurrent tty "
         "oom_score_adj log_driver sent open_stdin allow_from allow_to egress_policy platforms image_digest "
         "image_platforms stateful addresses"
     ),

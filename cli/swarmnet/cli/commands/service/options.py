@@ -35,7 +35,7 @@ from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS
 from swarmnet.core.orchestrator.generic_resources import parse_wanted
 from swarmnet.core.orchestrator.modes import endless_job_error, is_job
-from swarmnet.core.orchestrator.privileges import ALL, capability_name
+from swarmnet.core.orchestrator.privileges import ALL, ROOT_ONLY_IF_RESTORED, capability_name
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -604,7 +604,10 @@ def apply_settings(spec: types.ServiceSpec, given: Mapping[str, Any]) -> None:
     if given["init"] is not None:
         spec.no_init = not spec.init
     _move(given["cap_drop"], spec.cap_add, spec.cap_drop)
+    dropped = set() if ALL in spec.cap_drop else set(spec.cap_drop)
     _move(given["cap_add"], spec.cap_drop, spec.cap_add)
+    for name in ROOT_ONLY_IF_RESTORED & dropped - set(spec.cap_drop):
+        spec.cap_add.remove(name)  # it is a default again, and listing it would give it to any user
 
 
 def _move(capabilities: Iterable[str], out: MutableSequence[str], into: MutableSequence[str]) -> None:

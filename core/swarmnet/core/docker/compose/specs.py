@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from swarmnet.core.docker.compose.context import Budget
+from swarmnet.core.docker.compose.security_options import forbids_new_privileges
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.option_labels import HOST_IP
 from swarmnet.core.errors import InvalidArgument
@@ -121,7 +122,9 @@ def _container(service: Document, path: str, scope: Scope) -> Document:
         OpenStdin=service.get("stdin_open"),
         ReadOnly=service.get("read_only"),
         Isolation=service.get("isolation"),
-        Privileges=_compact(CredentialSpec=service.get("credential_spec")),
+        Privileges=_compact(
+            CredentialSpec=service.get("credential_spec"), NoNewPrivileges=forbids_new_privileges(service)
+        ),
         Mounts=[_mount(each, path, scope) for each in service.get("volumes", ())],
         Hosts=[" ".join(reversed(each.split(":", 1))) for each in service.get("extra_hosts", ())],
         DNSConfig=_compact(Nameservers=service.get("dns"), Search=service.get("dns_search")),

@@ -10,6 +10,7 @@ from swarmnet.core.docker.compose.context import Location, StackContext
 from swarmnet.core.docker.compose.interpolation import escape_dollars
 from swarmnet.core.docker.compose.merging import lacks_file, merge_definition, merge_service
 from swarmnet.core.docker.compose.schema import DEPRECATED, IGNORED, read_definition, read_file
+from swarmnet.core.docker.compose.security_options import has_ignored_entries
 from swarmnet.core.docker.compose.specs import networks_of
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument
@@ -99,6 +100,8 @@ def _read_object(kind: str, values: list[Any], at: Location, *, optional: bool) 
 def ignored_key_warnings(stack: Stack) -> list[str]:
     """Return the docker CLI's warnings about the unsupported and deprecated keys that the stack uses."""
     used = {key for service in stack.services.values() for key in service}
+    if not any(map(has_ignored_entries, stack.services.values())):
+        used.discard("security_opt")
     lines = list(_external_name_warnings(stack))
     if found := sorted(used & set(IGNORED)):
         lines.append(f"Ignoring unsupported options: {', '.join(found)}")

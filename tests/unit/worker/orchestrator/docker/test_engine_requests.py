@@ -33,6 +33,9 @@ def create_request(hidden: Path, service: types.ServiceSpec) -> dict[str, Any]:
 
 def test_no_new_privileges_is_set_unless_service_adds_setuid(tmp_path: Path) -> None:
     assert host_config(tmp_path)["SecurityOpt"] == ["no-new-privileges"]
+    assert host_config(tmp_path, cap_add=["SETUID"], no_new_privileges=True)["SecurityOpt"] == [
+        "no-new-privileges"
+    ]
     assert host_config(tmp_path, cap_add=["SETUID"])["SecurityOpt"] == []
 
 

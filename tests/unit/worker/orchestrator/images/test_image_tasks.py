@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from tests.unit.image_layouts import Layer, Layout, file, folder
+from tests.unit.image_layouts import Layer, Layout, file, folder, link
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
 from tests.waiting import until
 
@@ -51,7 +52,13 @@ async def test_image_sets_user_file_capabilities_and_stop_signal(bench: Bench, m
     await until(lambda: bench.log().endswith("up\n"))
     bench.executor.stop(TASK)
     await bench.reached(types.TASK_STATE_SHUTDOWN)
-    assert bench.log().splitlines() == ["1000 1000 1000 1000", "7", f"{_NET_BIND_SERVICE:016x}", "up", "bye"]
+    assert bench.log().splitlines() == [
+        "1000 1000 1000 1000",
+        "7 50",
+        f"{_NET_BIND_SERVICE:016x}",
+        "up",
+        "bye",
+    ]
 
 
 async def test_service_overrides_parts_of_the_images_health_check(bench: Bench, mini: Path) -> None:
@@ -67,18 +74,46 @@ async def test_service_overrides_parts_of_the_images_health_check(bench: Bench, 
     image = await own.prepare("web", "another")
     override = types.HealthCheck(retries=7)
     override.timeout.FromMilliseconds(2500)
-    fields = spec_fields(
-        types.ServiceSpec(health=override), (), Volumes(mini, mini, HOST_IMAGE), health=image.health
-    )
+    fields = spec_fields(types.ServiceSpec(health=override), (), Volumes(mini, mini, HOST_IMAGE), image)
     assert [value for name, value in fields if name == "check"] == ["sh", "-c", "echo ill; exit 1"]
     assert [value for name, value in fields if name == "check_times_s"] == ["0.1", "2.5", "0.0", "5.0"]
     assert ("check_retries", "7") in fields
     off = types.ServiceSpec(health=types.HealthCheck(test=["NONE"]))
     assert not [
-        name
-        for name, _ in spec_fields(off, (), Volumes(mini, mini, HOST_IMAGE), health=image.health)
-        if "check" in name
+        name for name, _ in spec_fields(off, (), Volumes(mini, mini, HOST_IMAGE), image) if "check" in name
     ]
+
+
+@pytest.mark.parametrize(
+    ("script", "has_sh"),
+    [('test "$SHELL_NAME" = own', True), ('test -z "$SHELL_NAME"', True), ("exit 0", False)],
+)
+async def test_check_in_shell_form_passes_with_sh_or_with_the_images_shell(
+    bench: Bench, mini: Path, script: str, has_sh: bool
+) -> None:
+    sh = str(shutil.which("sh"))
+    (mini / sh[1:]).rename(mini / "own-sh")
+    shells = [file("wrapper", b'#!/own-sh\nSHELL_NAME=own exec /own-sh "$@"', 0o755)]
+    shells += [link("bin/sh", "/own-sh")] * has_sh
+    check = {"Test": ["CMD-SHELL", script], "Interval": 10**7, "Retries": 1}
+    config = {"Cmd": ["/own-sh", "-c", "kill -STOP $$"], "Healthcheck": check, "Shell": ["/wrapper", "-c"]}
+    layout = Layout(bench.state_dir / "store/web")
+    layout.finish(layout.layer(_layer(mini)), layout.layer(shells), config=config)
+    bench.start(image="web", grace_s=0)
+    await bench.reached(types.TASK_STATE_RUNNING)
+
+
+async def test_new_volume_keeps_links_without_looking_at_the_host(
+    bench: Bench, mini: Path, tmp_path: Path
+) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")  # as the worker's own /dev/stderr may be
+    (logs := mini / "logs").mkdir()
+    (logs / "error.log").symlink_to(pipe)
+    (logs / "first").write_text("x")
+    (logs / "second").hardlink_to(logs / "first")
+    script = "test -L /logs/error.log && test /logs/first -ef /logs/second"
+    bench.start("sh", "-c", script, image="mini", mounts=[types.Mount(source="logs", target="/logs")])
+    await bench.reached(types.TASK_STATE_COMPLETE)
 
 
 async def test_concurrent_first_tasks_of_an_image_all_run(bench: Bench, mini: Path) -> None:

@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -28,7 +29,7 @@ from swarmnet.worker.orchestrator.process import exec_process, taskdir
 from swarmnet.worker.orchestrator.process.executor import Executor
 from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.orchestrator.sandbox import cgroups
-from swarmnet.worker.orchestrator.shim import tasklog
+from swarmnet.worker.orchestrator.shim import shim, tasklog
 from swarmnet.worker.orchestrator.supervisor import Supervisor
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
@@ -281,7 +282,7 @@ async def test_secrets_and_configs_are_files_in_memory_and_nowhere_else(
     bench: Bench, mini: Path, image: str
 ) -> None:
     script = "ls -ln /run/secrets /run/configs; IFS= read -r x </run/secrets/password; echo ${#x}"
-    script += "; touch /run/secrets/x || echo kept; echo done; kill -STOP $$"
+    script += "; touch /run/secrets/password || echo kept; echo done; kill -STOP $$"
     folder = taskdir.directory(bench.state_dir, TASK).path
 
     def is_saved(state: bytes) -> bool:  # the shim tells the worker first, and then renames a file
@@ -415,10 +416,65 @@ def _threads_max() -> int:
 async def test_task_has_a_default_pids_limit(bench: Bench) -> None:
     bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
-    (group,) = cgroups._groups(TASK, cgroups.ROOT)
+    (group,) = (each for each in cgroups._groups(TASK, cgroups.ROOT) if (each / "pids.max").exists())
     most = int((group / "pids.max").read_text())
     assert 0 < most <= _threads_max() // 4
     assert int((group / "pids.current").read_text()) > 1
+
+
+async def test_task_without_limits_sees_its_cpu_memory_and_pids_controllers(bench: Bench) -> None:
+    files = "cpu.max cpu/cpu.cfs_quota_us memory.max memory/memory.limit_in_bytes pids.max pids/pids.max"
+    bench.start("sh", "-c", f"cd /sys/fs/cgroup; ls {files} 2>/dev/null; true")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert [line.rpartition("/")[2].partition(".")[0] for line in bench.log().split()] == [
+        "cpu",
+        "memory",
+        "pids",
+    ]
+
+
+async def test_usage_of_a_task_from_an_earlier_release_comes_from_its_processes(bench: Bench) -> None:
+    """With cgroup v2, its group gets the memory controller later, and lacks what the task used before."""
+    bench.start("sh", "-c", "head -c 20M /dev/zero >/dev/shm/data; echo up; exec sleep infinity")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await _written(bench, "up\n")
+    keeper = {TASK: await bench.backend.init_pid(TASK)}
+    (counted,) = read_usage(keeper)
+    spec = taskdir.directory(bench.state_dir, TASK).path / "spec"
+    fields = shim.decode(spec.read_bytes())
+    spec.write_bytes(
+        shim.encode((name, e) for name in fields if name != cgroups.ACCOUNTED for e in fields[name])
+    )
+    (added_up,) = read_usage(keeper)
+    assert 0 < added_up.memory_bytes < 20 << 20 < counted.memory_bytes
+    assert added_up.threads == counted.threads == 2
+
+
+@pytest.mark.parametrize("image", ["host", "mini"])
+async def test_config_can_be_the_command_and_write_beside_itself(
+    bench: Bench, mini: Path, image: str
+) -> None:
+    config = types.FileReference(id="c", name="start", target="/run/app/start", mode=0o555)
+    script = f"#!{shutil.which('sh')}\ntouch /run/app/pid && echo written\n".encode()
+    bench.start("/run/app/start", image=image, user="0", configs=[config], blobs={"c": script})
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "written\n"
+
+
+async def test_user_starts_in_another_users_private_directory_of_an_image(bench: Bench, mini: Path) -> None:
+    (mini / "private").mkdir(mode=0o700)
+    bench.start(
+        "sh", "-c", "pwd; ls . 2>/dev/null || echo closed", image="mini", user="7", workdir="/private"
+    )
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "/private\nclosed\n"
+
+
+async def test_user_cannot_start_below_a_private_directory_of_the_host(bench: Bench) -> None:
+    with TemporaryDirectory(dir="/var/tmp") as private:
+        (inside := Path(private, "open")).mkdir()
+        bench.start("true", workdir=str(inside))
+        assert "Permission denied" in (await bench.reached(types.TASK_STATE_REJECTED)).message
 
 
 async def test_memory_limit_is_enforced(bench: Bench) -> None:

@@ -171,7 +171,7 @@ def test_thermal_counters_are_masked(tmp_path: Path) -> None:
 def test_kernel_without_mount_setattr_gets_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rootfs, "_SYS_MOUNT_SETATTR", 9999)
     with pytest.raises(OSError, match=r"mounts read-only.* Linux 5\.12"):
-        rootfs.block_devices()
+        rootfs.make_root_read_only()
 
 
 async def test_mount_target_follows_symbolic_links(bench: Bench) -> None:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import stat
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
-from tests.unit.worker.orchestrator.process.test_executor import Bench, bench, mini, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
+from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.execution_pb2 import ExecSpec
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.core.orchestrator.privileges import capabilities_of
 from swarmnet.worker.orchestrator.sandbox import cgroups, rootfs
@@ -33,14 +37,15 @@ def test_mknod_must_be_added_explicitly() -> None:
 
 @pytest.mark.parametrize("image", ["host", "mini"])
 async def test_only_the_usual_devices_can_be_opened(bench: Bench, mini: Path, image: str) -> None:
-    script = "while read -r _ _ _ _ at options _; do echo $at $options; done </proc/self/mountinfo; ls /dev"
+    listing = "test $at -ef /dev/null && at=/dev/null; echo $at $options"  # a mask is the same device
+    script = f"while read -r _ _ _ _ at options _; do {listing}; done </proc/self/mountinfo; ls /dev"
     bench.start("sh", "-c", script, image=image)
     await bench.reached(types.TASK_STATE_COMPLETE)
     lines = [line.split() for line in bench.log().splitlines()]
     mounts = [line for line in lines if len(line) == 2]
     open_to_devices = {at for at, options in mounts if "nodev" not in options.split(",")}
     assert open_to_devices == {f"/dev/{name}" for name in _HARMLESS}
-    links = {"stdin", "stdout", "stderr", "fd", "ptmx", "shm"}
+    links = {"stdin", "stdout", "stderr", "fd", "ptmx", "shm", "mqueue"}
     assert {line[0] for line in lines if len(line) == 1} == _HARMLESS | links
 
 
@@ -55,6 +60,73 @@ async def test_bound_and_newly_created_device_nodes_cannot_be_opened(
     bench.start("sh", "-c", script, mounts=mounts, cap_add=["MKNOD"], user="root")
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log().splitlines() == ["made", "Permission denied", "Permission denied", "1"]
+
+
+@pytest.mark.parametrize("image", ["host", "mini"])
+async def test_task_its_check_and_exec_reach_no_device_of_the_host(
+    bench: Bench, mini: Path, image: str
+) -> None:
+    """The shell compares each path with the host's device, which a bind mount of /dev shows."""
+    same = """
+        for a in /dev/null /dev/urandom /proc/$$/fd/[012] /proc/1/fd/0 /proc/keys; do
+            test $a -ef /run/host/null -o $a -ef /run/host/urandom && found="$found $a"
+        done
+        echo "shared:$found" >>/run/report"""
+    mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source="/dev", target="/run/host", read_only=True)]
+    check = types.HealthCheck(
+        test=["CMD", "sh", "-c", f"test -e /run/checked || {{ {same}; touch /run/checked; }}"]
+    )
+    check.interval.FromMilliseconds(10)
+    bench.start(
+        "sh", "-c", f"{same}; kill -STOP $$", image=image, user="0", mounts=mounts, health=check, grace_s=0
+    )
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await bench.backend.execute(TASK, ["sh", "-c", same])
+    detached = await bench.backend.begin_exec(TASK, ExecSpec(command=["sh", "-c", same], detach=True))
+    await detached.run(lambda _: None)
+    report = Path(f"/proc/{await bench.backend.init_pid(TASK)}/root/run/report")
+    await until(lambda: report.read_text().count("\n") == 4)
+    assert await asyncio.to_thread(report.read_text) == "shared:\n" * 4
+
+
+_IN_USER_NAMESPACE = """
+import os
+from swarmnet.worker.orchestrator.sandbox import devices, rootfs
+rootfs.make_mounts_private()
+rootfs.set_up_image_root(os.path.abspath("image"), os.path.abspath("layer"), {"hosts": b""}, in_memory=True)
+devices.take_over_streams(0)
+os.write(os.open("/dev/null", os.O_WRONLY), b"discarded")
+for path in ("/dev/null", "/proc/self/fd/0", "/proc/keys"):
+    try:
+        os.chmod(path, os.stat(path).st_mode)
+    except OSError as error:
+        print(error.strerror)
+"""
+
+
+def test_devices_in_a_user_namespace_cannot_be_changed(tmp_path: Path) -> None:
+    (tmp_path / "image").mkdir()
+    command = ["unshare", "--map-root-user", "--mount", "--net", "--ipc", "--pid", "--fork", sys.executable]
+    output = subprocess.check_output(
+        [*command, "-c", _IN_USER_NAMESPACE], cwd=tmp_path, stdin=subprocess.DEVNULL, text=True
+    )
+    assert output == "Read-only file system\n" * 3
+
+
+async def test_bind_mount_of_a_standard_device_gives_the_tasks_own(bench: Bench) -> None:
+    mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source="/dev/urandom", target="/dev/random")]
+    bench.start(
+        "sh", "-c", "test /dev/random -ef /dev/urandom && head -c4 /dev/random | wc -c", mounts=mounts
+    )
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "4\n"
+
+
+async def test_task_starts_although_a_mount_covers_its_devices(bench: Bench) -> None:
+    mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source="/dev", target="/dev")]
+    bench.start("sh", "-c", "test /proc/self/fd/0 -ef /dev/null || wc -c", mounts=mounts)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "0\n"
 
 
 async def test_host_task_has_private_terminals(bench: Bench) -> None:
@@ -156,6 +228,16 @@ def test_each_limit_is_set_where_the_host_has_its_controller(
     assert len(groups) == len({*groups})
     assert {each.name for each in groups} == {"t"}
     assert set(cgroups._groups("t", tmp_path)) == set(groups)
+
+
+@pytest.mark.parametrize(("maximum", "is_over_its_limit"), [("1000", True), ("max", False)])
+def test_kill_for_the_hosts_lack_of_memory_is_not_blamed_on_a_limit(
+    tmp_path: Path, maximum: str, is_over_its_limit: bool
+) -> None:
+    (group := host_with(tmp_path, "", "memory", "") / "swarmnet/t").mkdir(parents=True)
+    (group / "memory.max").write_text(maximum)
+    (group / "memory.events").write_text("oom_kill 1")
+    assert cgroups.ran_out_of_memory("t", tmp_path) is is_over_its_limit
 
 
 def test_missing_controller_is_reported(tmp_path: Path) -> None:

@@ -59,15 +59,20 @@ async def test_task_and_exec_cannot_read_host_keys(bench: Bench, key: int) -> No
     assert result.out.decode() == refused
 
 
-@pytest.mark.parametrize(("added", "user"), [([], "65534"), (["SETUID"], "0")])
+@pytest.mark.parametrize(
+    ("added", "is_forbidden", "user"),
+    [([], False, "65534"), (["SETUID"], False, "0"), (["SETUID"], True, "65534")],
+)
 async def test_setuid_programs_work_only_if_service_adds_setuid(
-    bench: Bench, tmp_path_factory: pytest.TempPathFactory, added: list[str], user: str
+    bench: Bench, tmp_path_factory: pytest.TempPathFactory, added: list[str], is_forbidden: bool, user: str
 ) -> None:
     program = tmp_path_factory.mktemp("programs") / "id"
     shutil.copy(str(shutil.which("id")), program)
     program.chmod(0o4755)
     mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source=str(program), target="/run/own-id")]
-    bench.start("/run/own-id", "-u", user="65534", cap_add=added, mounts=mounts)
+    bench.start(
+        "/run/own-id", "-u", user="65534", cap_add=added, no_new_privileges=is_forbidden, mounts=mounts
+    )
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log() == f"{user}\n"
 
@@ -179,10 +184,21 @@ async def test_missing_libseccomp_rejects_task_and_names_package(
     )
 
 
-@pytest.mark.parametrize(("added", "kept"), [([], 0), (["IPC_LOCK", "SETUID"], 1 << 14)])
-async def test_non_root_user_gets_added_capabilities(bench: Bench, added: list[str], kept: int) -> None:
+@pytest.mark.parametrize(
+    ("dropped", "added", "kept"),
+    [
+        ([], [], 0),
+        ([], ["IPC_LOCK", "SETUID"], 1 << 14),
+        ([], ["DAC_OVERRIDE"], 1 << 1),
+        (["DAC_OVERRIDE"], ["CHOWN", "DAC_OVERRIDE"], 1 << 0),
+        (["ALL"], ["CHOWN", "DAC_OVERRIDE", "FOWNER", "SETGID", "SETUID", "NET_RAW"], 1 << 13),
+    ],
+)
+async def test_non_root_user_gets_added_capabilities(
+    bench: Bench, dropped: list[str], added: list[str], kept: int
+) -> None:
     """Child processes inherit them. SETUID has a different meaning; see MAY_GAIN."""
-    bench.start("sh", "-c", "grep CapEff /proc/self/status; id -u", cap_add=added)
+    bench.start("sh", "-c", "grep CapEff /proc/self/status; id -u", cap_drop=dropped, cap_add=added)
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log().split() == ["CapEff:", f"{kept:016x}", "65534"]
 

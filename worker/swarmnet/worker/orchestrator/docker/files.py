@@ -13,7 +13,7 @@ from swarmnet.core.errors import Internal
 from swarmnet.host.system.libc import MNT_DETACH, check, libc
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
 
-_MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
+_MS_NOSUID, _MS_NODEV = 2, 4
 _MODE: Final = 0o444
 SELINUX: Final = Path("/sys/fs/selinux/enforce")
 _CONTAINER_LABEL: Final = b"system_u:object_r:container_file_t:s0"
@@ -64,7 +64,7 @@ class SecretFiles:
         with self._mounting:
             if not os.path.ismount(self._folder):
                 self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-                flags = _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
+                flags = _MS_NOSUID | _MS_NODEV
                 target = os.fsencode(self._folder)
                 check(libc.mount(b"tmpfs", target, b"tmpfs", flags, b"mode=700"), f"mount {self._folder}")
 

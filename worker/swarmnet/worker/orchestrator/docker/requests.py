@@ -15,7 +15,7 @@ from swarmnet.core.docker.service_document import volume_options
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.orchestrator.mounts import file_system
-from swarmnet.core.orchestrator.privileges import DEFAULT_SYSCTLS, MAY_GAIN
+from swarmnet.core.orchestrator.privileges import DEFAULT_SYSCTLS, may_gain
 from swarmnet.core.orchestrator.registries import full_name
 from swarmnet.worker.orchestrator.docker import holder
 from swarmnet.worker.orchestrator.process import private
@@ -116,7 +116,7 @@ def for_task(
             "PidsLimit": service_spec.limits.pids or None,
             "CapAdd": list(service_spec.cap_add),
             "CapDrop": list(service_spec.cap_drop),
-            "SecurityOpt": [] if MAY_GAIN in service_spec.cap_add else ["no-new-privileges"],
+            "SecurityOpt": [] if may_gain(service_spec) else ["no-new-privileges"],
             "ReadonlyRootfs": service_spec.read_only,
             "GroupAdd": list(service_spec.groups),
             "Ulimits": [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import resource
-import signal
 import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -19,7 +18,14 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, Internal
 from swarmnet.core.orchestrator.log_options import rotation
 from swarmnet.core.orchestrator.mounts import FileSystem, file_system, user_labels
-from swarmnet.core.orchestrator.privileges import ALL, DEFAULT_SYSCTLS, LIMITS, MAY_GAIN, capabilities_of
+from swarmnet.core.orchestrator.privileges import (
+    ALL,
+    DEFAULT_SYSCTLS,
+    LIMITS,
+    capabilities_of,
+    may_gain,
+    user_capabilities,
+)
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.text.signals import signal_of
 from swarmnet.core.text.timestamps import seconds
@@ -28,7 +34,7 @@ from swarmnet.worker.orchestrator.images import merged
 from swarmnet.worker.orchestrator.images.images import HOST_IMAGE, Image
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
-from swarmnet.worker.orchestrator.sandbox import cgroups
+from swarmnet.worker.orchestrator.sandbox import cgroups, devices
 from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for
 from swarmnet.worker.orchestrator.shim.task_mounts import ATTRIBUTES, encode_file, encode_mount
 
@@ -39,27 +45,23 @@ Fields: TypeAlias = list[tuple[str, str]]
 _FILE_MODE: Final = 0o444
 _CHECK_TIMES_S: Final = {"interval": 30.0, "timeout": 30.0, "start_period": 0.0, "start_interval": 5.0}
 _CHECK_RETRIES: Final = 3
+_SHELL: Final = ("/bin/sh", "-c")
+_EITHER_SHELL: Final = '/bin/sh -c "$0" || exec "$@" "$0"'
 _SIGNAL_SHARES: Final = 4
 _PR_CAPBSET_READ: Final = 23
-_NO_CHECK: Final = types.HealthCheck()
 _ADDRESS: Final = "addr="
 _FOLLOWING_PROPAGATIONS: Final = ("rslave", "rshared")
 """Both modes show the host's later mounts to the task. They are equivalent because a task cannot mount."""
 
 
 def spec_fields(
-    spec: types.ServiceSpec,
-    hidden: Sequence[Path],
-    volumes: Volumes,
-    stop_signal: int = signal.SIGTERM,
-    health: types.HealthCheck = _NO_CHECK,
+    spec: types.ServiceSpec, hidden: Sequence[Path], volumes: Volumes, image: Image = HOST_IMAGE
 ) -> Fields:
     """Return the shim's fields for a service's mounts, privileges, log and health check.
 
-    `stop_signal` and `health` are the image's defaults. Raise FailedPrecondition for an option that this node
-    cannot provide, such as a missing bind source.
+    Raise FailedPrecondition for an option that this node cannot provide, such as a missing bind source.
     """
-    stop = signal_of(spec.stop_signal) if spec.stop_signal else stop_signal
+    stop = signal_of(spec.stop_signal) if spec.stop_signal else image.stop_signal
     wanted = (*spec.mounts, *volumes.declared_by_image(spec.mounts))
     mounts = (each for mount in wanted for each in _mount(mount, hidden, volumes))
     return [
@@ -70,7 +72,7 @@ def spec_fields(
         *_init_fields(spec),
         *_log_fields(spec),
         *((("oom_score_adj", str(spec.oom_score_adj)),) if spec.oom_score_adj else ()),
-        *_health_fields(spec.health, health),
+        *_health_fields(spec.health, image),
     ]
 
 
@@ -163,6 +165,9 @@ def _bind(mount: types.Mount, target: str, hidden: Sequence[Path], options: str 
     if not source.exists():
         raise private.missing_source_error(mount.source)
     covered = private.hidden_below(source, mount.source, hidden)
+    if device := devices.name_of(source.stat()):  # such as /dev/urandom on /dev/random
+        yield encode_mount("device", device, target, read_only=mount.read_only)
+        return
     kind = _bind_kind(mount, source)
     yield encode_mount(kind, str(source), target, read_only=mount.read_only, options=options, exact=True)
     for each in covered:
@@ -174,10 +179,9 @@ def _privileges(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
     kept = capabilities_of(spec.cap_add, spec.cap_drop)
     yield "capabilities", ",".join(map(str, kept))
     yield "calls", _filter_for(kept).hex()
-    added = capabilities_of((name for name in spec.cap_add if name != MAY_GAIN), [ALL])
     _check_bounding_set(spec.cap_add)
-    yield from (("added", str(number)) for number in added)
-    if MAY_GAIN in spec.cap_add:
+    yield from (("added", str(number)) for number in user_capabilities(spec))
+    if may_gain(spec):
         yield "may_gain", ""
     yield "ulimit", f"{LIMITS['sigpending']}:{(limit := _queued_signals())}:{limit}"
     for each in spec.ulimits:  # a later entry overrides an earlier one
@@ -247,22 +251,37 @@ def _filter_for(capabilities: Iterable[int]) -> bytes:
         raise FailedPrecondition(f"cannot build the seccomp filter for tasks: {error.strerror}") from None
 
 
-def _health_fields(requested: types.HealthCheck, own: types.HealthCheck) -> Fields:
+def _health_fields(requested: types.HealthCheck, image: Image) -> Fields:
     """Return the health check fields. Settings that the service leaves unset come from the image."""
     health = types.HealthCheck()
-    health.CopyFrom(own)
+    health.CopyFrom(image.health)
     for field, _ in requested.ListFields():
         health.ClearField(field.name)  # type: ignore[arg-type]
     health.MergeFrom(requested)
     kind, *rest = check_strings("health check", health.test) or ["NONE"]
-    command = {"CMD": rest, "CMD-SHELL": ["/bin/sh", "-c", *rest]}.get(kind)
-    if not command:
+    command = _shell_form(rest, image) if kind == "CMD-SHELL" else rest
+    if kind not in ("CMD", "CMD-SHELL") or not command:
         return []
     return [
         *(("check", word) for word in command),
         *(("check_times_s", str(_time(health, name, unset))) for name, unset in _CHECK_TIMES_S.items()),
         ("check_retries", str(health.retries or _CHECK_RETRIES)),
     ]
+
+
+def _shell_form(script: Sequence[str], image: Image) -> list[str]:
+    """Return a command that runs a check's script with /bin/sh, and if that fails with the image's SHELL.
+
+    Docker uses only /bin/sh, so a check that works there may fail under options of SHELL, such as pipefail.
+    """
+    shell = check_strings("shell", image.shell)
+    if not shell or shell == _SHELL or len(script) != 1:
+        return [*_SHELL, *script]
+    try:
+        has_sh = merged.file_at(image.root, "bin/sh") is not None
+    except ValueError:  # a loop of symbolic links
+        has_sh = False
+    return [*_SHELL, _EITHER_SHELL, *script, *shell] if has_sh else [*shell, *script]
 
 
 def _time(health: types.HealthCheck, name: str, unset: float) -> float:

@@ -1,7 +1,7 @@
-"""Resource usage of tasks, read from /proc, so that it works for processes and containers without cgroups.
+"""Resource usage of tasks, from their cgroups or else from /proc.
 
-A task is the set of processes in its pid namespace. The CPU time of an exited process is charged to the
-process that reaped it, ultimately the task's init.
+Without cgroups of its own, a task is the set of processes in its pid namespace. The CPU time of an exited
+process is charged to the process that reaped it, ultimately the task's init.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Final
 
 from swarmnet.api.v1.usage_pb2 import TaskUsage
 from swarmnet.core.text.timestamps import duration, stamp
+from swarmnet.worker.orchestrator.process import cgroup_usage
 
 PROC: Final = Path("/proc")
 _TICK_S: Final = 1 / os.sysconf("SC_CLK_TCK")
@@ -30,20 +31,34 @@ _RECEIVED, _SENT = 0, 8
 def read_usage(init_pids: Mapping[str, int], proc: Path = PROC) -> list[TaskUsage]:
     """Return the CPU, memory, thread and network usage of each task that is still running.
 
-    `init_pids` maps task ids to the pids of their keepers, or of containers' first processes. A keeper is
-    outside its task, and adds only CPU time, which includes that of health checks.
+    `init_pids` maps task ids to the pids of their keepers, or of containers' first processes.
     """
-    usages: dict[int, TaskUsage] = {}
+    usages: list[TaskUsage] = []
+    uncounted: dict[int, TaskUsage] = {}
+    mounted = cgroup_usage.hierarchies()
+    for task_id, pid in init_pids.items():
+        with suppress(OSError):  # the task has ended
+            usages.append(usage := _network_usage(task_id, proc / str(pid)))
+            if counters := cgroup_usage.read_counters(proc / str(pid), task_id, mounted):
+                usage.cpu.CopyFrom(duration(counters.cpu_s))
+                usage.memory_bytes, usage.threads = counters.memory_bytes, counters.threads
+            else:
+                uncounted[pid] = usage
+    if uncounted:
+        _add_processes(uncounted, proc)
+    return usages
+
+
+def _add_processes(usages: Mapping[int, TaskUsage], proc: Path) -> None:
+    """Add up each task's processes. Its keeper adds only CPU time, which includes that of health checks."""
     by_namespace: dict[int, int] = {}
     keepers = set()
-    for task_id, pid in init_pids.items():
+    for pid in usages:
         with suppress(OSError):
-            usages[pid] = _network_usage(task_id, proc / str(pid))
-            with suppress(PermissionError):
-                inner = _namespace(proc / str(pid), "pid_for_children")
-                by_namespace[inner] = pid
-                if inner != _namespace(proc / str(pid)):
-                    keepers.add(pid)
+            inner = _namespace(proc / str(pid), "pid_for_children")
+            by_namespace[inner] = pid
+            if inner != _namespace(proc / str(pid)):
+                keepers.add(pid)
     cpu_ticks = dict.fromkeys(usages, 0)
     processes = dict(_processes(proc))
     for pid, fields in processes.items():
@@ -59,7 +74,6 @@ def read_usage(init_pids: Mapping[str, int], proc: Path = PROC) -> list[TaskUsag
                 usage.memory_bytes += (resident - shared) * _PAGE_BYTES
     for pid, usage in usages.items():
         usage.cpu.CopyFrom(duration(cpu_ticks[pid] * _TICK_S))
-    return list(usages.values())
 
 
 def _find_init(

@@ -128,7 +128,7 @@ def prepare(volume: Path, source: merged.Entry, user: tuple[int, int], *, durabl
         if source and source[0].is_dir() and not complete.exists() and not any(volume.iterdir()):
             shutil.rmtree(partial, ignore_errors=True)
             try:
-                _copy(source, partial)
+                _copy(source, partial, {})
             except OSError:
                 shutil.rmtree(partial, ignore_errors=True)  # it may have filled the disk
                 raise
@@ -151,15 +151,20 @@ def _staging(volume: Path) -> tuple[Path, Path]:
     return volume.with_name(f".{volume.name}:copying"), volume.with_name(f".{volume.name}:copied")
 
 
-def _copy(entry: merged.Entry, target: Path) -> None:
-    """Copy a tree with its owners, modes and extended attributes. Symbolic links are not followed."""
+def _copy(entry: merged.Entry, target: Path, copies: dict[int, Path]) -> None:
+    """Copy a tree with its owners, modes, links and extended attributes. `copies` has the files by inode."""
     source = entry[0]
-    if source.is_symlink() or source.is_file():
-        shutil.copyfile(source, target, follow_symlinks=False)
+    if source.is_symlink():  # `copyfile` would examine its target on the host, such as /dev/stderr
+        target.symlink_to(os.readlink(source))
+    elif source.is_file():
+        if (first := copies.setdefault(source.stat().st_ino, target)) != target:
+            target.hardlink_to(first)
+            return
+        shutil.copyfile(source, target)
     elif source.is_dir():
         target.mkdir()
         for each in merged.children(entry):
-            _copy(each, target / each[0].name)
+            _copy(each, target / each[0].name, copies)
     elif source.is_fifo():
         os.mkfifo(target, 0o600)
     else:

@@ -1,7 +1,8 @@
 """Limits on a task's CPU time, memory, processes and devices, enforced with cgroup v2 or v1.
 
-On a hybrid host, each controller belongs to one of the two versions. A task's cgroups are removed with the
-task. If the host cannot enforce a requested limit, the task does not start.
+Every task gets the cpu, memory and pids controllers, because runtimes such as Java read no limit unless they
+see them all. On a hybrid host, each controller belongs to one of the two versions. A task's cgroups are
+removed with the task. If the host cannot enforce a requested limit, the task does not start.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -32,7 +34,11 @@ _MAX_PIDS: Final = 1 << 22
 """The highest pids limit that the kernel accepts."""
 _PERIOD_US: Final = 100_000
 _UNLIMITED: Final = "unlimited"
-"""The cgroup shared by all tasks without limits."""
+"""The cgroup v2 that tasks share if the host has no controller there."""
+_NO_MEMORY_LIMIT: Final = 1 << 62
+"""cgroup v1 shows a number above this for a group without a limit."""
+ACCOUNTED: Final = "accounted"
+"""The spec field of a task that had all controllers from its start, unlike those of releases up to 0.7.0."""
 _ALLOWED_DEVICES: Final[Mapping[int, tuple[int, ...]]] = {1: (3, 5, 7, 8, 9), 5: (0, 2), 136: ()}
 """The allowed character devices, as minor numbers by major number: null, zero, full, random and urandom; tty
 and ptmx; and all pseudoterminals, of which a task sees only its own.
@@ -70,20 +76,16 @@ def probe_limits(root: Path = ROOT) -> list[types.HostAbility]:
     return rows
 
 
-def groups_for(task_id: str, limits: types.Resources) -> list[Path]:
-    """Create and return all cgroups for a task. Raise NotSupportedHere if a limit cannot be enforced."""
-    groups = limit(task_id, limits)
-    groups += [each for each in limit_pids_by_default(task_id, limits) if each not in groups]
-    if limits.nano_cpus and _v2_root(ROOT) != ROOT:
-        with suppress(NotSupportedHere):  # cgroup v1 counts CPU time in a controller of its own
-            groups.append(_make(ROOT, "cpuacct", task_id)[1])
-    return groups + restrict_devices(groups)
-
-
 def spec_fields(task_id: str, limits: types.Resources) -> Iterator[tuple[str, str]]:
-    """Create a task's cgroups. Yield the spec fields that name them, and those for shim/log_pace.py."""
-    groups = groups_for(task_id, limits)
-    yield from (("cgroup", str(each)) for each in groups)
+    """Create a task's cgroups. Yield the spec fields that name them, and those for shim/log_pace.py.
+
+    Raise NotSupportedHere if a limit cannot be enforced.
+    """
+    limited = (*limit(task_id, limits), *limit_pids_by_default(task_id, limits))
+    groups = list(dict.fromkeys((*limited, *_accounting_groups(task_id))))
+    _limit_swap_by_default(groups, limits)
+    yield from (("cgroup", str(each)) for each in (*groups, *restrict_devices(groups)))
+    yield ACCOUNTED, ""
     if not limits.nano_cpus:
         return
     yield "nano_cpus", str(_quota_us(limits) * 10**9 // _PERIOD_US)
@@ -92,6 +94,28 @@ def spec_fields(task_id: str, limits: types.Resources) -> Iterator[tuple[str, st
             yield "cpu_usage", str(group / "cpu.stat")
         elif (group / "cpuacct.usage").exists():
             yield "cpu_usage", str(group / "cpuacct.usage")
+
+
+def _accounting_groups(task_id: str) -> Iterator[Path]:
+    """Create and yield the task's cgroups for CPU time and memory, as far as the host has the controllers."""
+    is_v2 = _v2_root(ROOT) == ROOT
+    for controller in ("cpu", "memory") if is_v2 else ("cpu", "cpuacct", "memory"):
+        with suppress(NotSupportedHere):
+            yield _make(ROOT, controller, task_id)[1]
+
+
+def _limit_swap_by_default(groups: Sequence[Path], limits: types.Resources) -> None:
+    """Allow as much swap as memory, like Docker, if the kernel accounts for swap."""
+    if not limits.memory_bytes or limits.HasField("swap_bytes"):
+        return
+    settings = {
+        "memory.memsw.limit_in_bytes": 2 * limits.memory_bytes,
+        "memory.swap.max": limits.memory_bytes,
+    }
+    for group, name in product(groups, settings):
+        if (group / name).exists():
+            with suppress(OSError):  # cgroup v1 without swap accounting
+                (group / name).write_text(str(settings[name]))
 
 
 def _quota_us(limits: types.Resources) -> int:
@@ -251,11 +275,18 @@ def release(task_id: str, root: Path = ROOT) -> None:
 
 
 def ran_out_of_memory(task_id: str, root: Path = ROOT) -> bool:
-    """Report whether the OOM killer has killed a process of the task."""
-    for group in _groups(task_id, root):
+    """Report whether the task has a memory limit, and the OOM killer has killed one of its processes."""
+    for group in filter(_limits_memory, _groups(task_id, root)):
         for name in ("memory.events", "memory.oom_control"):
             with suppress(OSError):
                 words = (group / name).read_text().split()
                 if "oom_kill" in words and words[words.index("oom_kill") + 1] != "0":
                     return True
+    return False
+
+
+def _limits_memory(group: Path) -> bool:
+    for name in ("memory.max", "memory.limit_in_bytes"):
+        with suppress(OSError, ValueError):  # another controller's group, or "max"
+            return int((group / name).read_text()) < _NO_MEMORY_LIMIT
     return False

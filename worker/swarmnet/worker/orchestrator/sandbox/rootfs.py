@@ -1,7 +1,8 @@
 """Setup of a task's root file system and devices, run by the task's first process.
 
 A task has its own mount namespace. Its root is a writable layer over an image, or a read-only view of the
-host. /dev, /run and /tmp are always private and writable.
+host. /dev, /run and /tmp are always private and writable. Every mount is `nodev`, except those of the
+standard devices, so that no other device node can be opened.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import os
 import stat
 
 from swarmnet.host.system.libc import MNT_DETACH, MS_BIND, MS_PRIVATE, MS_REC, check, libc, numbers
+from swarmnet.worker.orchestrator.sandbox.devices import DEVICES
 from swarmnet.worker.orchestrator.sandbox.layer_stack import layers_of
 
 TYPE_CHECKING = False
@@ -28,7 +30,7 @@ _AT_FDCWD = -100
 _AT_RECURSIVE = 0x8000
 _SYS_MOUNT_SETATTR = 442
 _SYS_PIVOT_ROOT = {"x86_64": 155, "aarch64": 41}
-_DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
+_TTY_GROUP = 5
 _WRITABLE_BY_ROOT = ("proc/sys", "proc/irq", "proc/bus", "proc/fs", "proc/sysrq-trigger")
 _MASKED = (
     *("proc/acpi", "proc/asound", "proc/interrupts", "proc/kcore", "proc/keys", "proc/latency_stats"),
@@ -66,13 +68,13 @@ def set_up_host_root(hidden: Iterable[str], sockets: Iterable[str], etc_files: M
     for name in SCRATCH:
         _mount("tmpfs", f"/{name}", "tmpfs", _MS_NOSUID | _MS_NODEV, "mode=1777")
     _ensure_file(_RESOLV_CONF)
-    _set_attributes("/", _AT_RECURSIVE, _MOUNT_ATTR_RDONLY)
+    _set_attributes("/", _AT_RECURSIVE, _MOUNT_ATTR_RDONLY | _MOUNT_ATTR_NODEV)
     for name in SCRATCH:
         _set_attributes(f"/{name}", 0, clear=_MOUNT_ATTR_RDONLY)
     while libc.umount2(b"/sys", MNT_DETACH) == 0:  # or Java would find the host's cgroups in mountinfo
         pass
-    _mount_proc_and_sys("/")
     _make_devices("/dev")
+    _mount_proc_and_sys("/")
     for name, content in etc_files.items():
         if os.path.exists(f"/etc/{name}"):
             _add_etc_file(name, content)
@@ -98,13 +100,24 @@ def set_up_image_root(image: str, layer: str, etc_files: Mapping[str, bytes], *,
         if os.path.islink(name):
             os.unlink(name)
         os.makedirs(name, exist_ok=True)
-    _mount_proc_and_sys("./")
     _make_devices("dev")
+    _mount_proc_and_sys("./")
     call("syscall", _SYS_PIVOT_ROOT[os.uname().machine], b".", b".")
     call("umount2", b".", MNT_DETACH)
     os.chdir("/")  # from here on, the image's symbolic links cannot lead outside it
     for name, content in etc_files.items():
         _add_etc_file(name, content)
+    _add_container_files()
+
+
+def _add_container_files() -> None:
+    """Add the files by which programs find their mounts, and know that they run in a container."""
+    if not os.path.lexists("/.dockerenv"):
+        os.mknod("/.dockerenv", 0o755)
+    if os.path.islink("/etc/mtab") or os.path.isfile("/etc/mtab"):
+        os.unlink("/etc/mtab")
+    if not os.path.exists("/etc/mtab"):
+        os.symlink("/proc/mounts", "/etc/mtab")
 
 
 def _mount_overlay(image: str, layer: str, *, in_memory: bool) -> None:
@@ -127,7 +140,7 @@ def mount_layers(image: str, folder: str, *options: str) -> None:
     lower = ":".join(map(str, range(len(layers))))
     # No mount is used again after a crash. Without `volatile`, each task's exit would flush the whole disk.
     fixed = f"lowerdir={lower},upperdir=upper,workdir=work,volatile"
-    _mount("overlay", "root", "overlay", 0, ",".join((fixed, *options)))
+    _mount("overlay", "root", "overlay", _MS_NODEV, ",".join((fixed, *options)))
 
 
 def make_image_scratch(user: int, *, separate: bool) -> None:
@@ -228,22 +241,22 @@ def _mount_proc_and_sys(root: str) -> None:
     _mount("sysfs", f"{root}sys", "sysfs", flags | _MS_RDONLY)
     for path in filter(os.path.exists, (f"{root}{each}" for each in _WRITABLE_BY_ROOT)):
         _mount(path, path, "", MS_BIND | MS_REC)
-        _mount("none", path, "", _MS_REMOUNT | MS_BIND | _MS_RDONLY)
-    hide(f"{root}{each}" for each in _MASKED)
-    hide(_thermal_paths(f"{root}{_PROCESSORS}"))
+        _mount("none", path, "", _MS_REMOUNT | MS_BIND | _MS_RDONLY | flags)
+    masked = (*(f"{root}{each}" for each in _MASKED), *_thermal_paths(f"{root}{_PROCESSORS}"))
+    hide(masked, f"{root}dev/null")
 
 
 def _thermal_paths(processors: str) -> Iterable[str]:
     return (f"{processors}/{each}/thermal_throttle" for each in os.listdir(processors))
 
 
-def hide(paths: Iterable[str]) -> None:
-    """Mask each existing path with an empty directory or with /dev/null."""
+def hide(paths: Iterable[str], null: str = "/dev/null") -> None:
+    """Mask each existing path with an empty directory, or with the task's own null device."""
     for path in filter(os.path.exists, paths):
         if os.path.isdir(path):
             _mount("tmpfs", path, "tmpfs", _MS_RDONLY | _MS_NOSUID | _MS_NODEV, "size=4k,mode=700")
         else:
-            _mount("/dev/null", path, "", MS_BIND)
+            _mount(null, path, "", MS_BIND)
 
 
 def _mask_sockets(sockets: Iterable[str]) -> None:
@@ -263,33 +276,52 @@ def _mask_sockets(sockets: Iterable[str]) -> None:
 
 def _make_devices(folder: str) -> None:
     """Mount a private /dev at `folder`, with only the harmless devices."""
-    host_devices = {name: os.open(f"/dev/{name}", os.O_PATH | os.O_CLOEXEC) for name in _DEVICES}
-    _mount("tmpfs", folder, "tmpfs", _MS_NOSUID, "mode=755,size=1m")
-    for name, device in host_devices.items():
-        os.close(os.open(f"{folder}/{name}", os.O_WRONLY | os.O_CREAT, 0o666))
-        _mount(f"/proc/self/fd/{device}", f"{folder}/{name}", "", MS_BIND)
-        os.close(device)
+    host_folder = os.open("/dev", os.O_PATH | os.O_CLOEXEC)
+    _mount("tmpfs", folder, "tmpfs", _MS_NOSUID | _MS_NODEV, "mode=755,size=1m")
+    for name, numbers_of_device in DEVICES.items():
+        _add_device(f"{folder}/{name}", os.makedev(*numbers_of_device), f"/proc/self/fd/{host_folder}/{name}")
+    os.close(host_folder)
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         os.symlink(f"/proc/self/fd/{number}", f"{folder}/{name}")
     os.symlink("/proc/self/fd", f"{folder}/fd")
     os.symlink("pts/ptmx", f"{folder}/ptmx")
-    for name in ("shm", "pts"):
+    for name in ("shm", "pts", "mqueue"):
         os.mkdir(f"{folder}/{name}")
     _mount("tmpfs", f"{folder}/shm", "tmpfs", _MS_NOSUID | _MS_NODEV, "mode=1777")
-    _mount(
-        "devpts",
-        f"{folder}/pts",
-        "devpts",
-        _MS_NOSUID | _MS_NOEXEC,
-        f"newinstance,ptmxmode=0666,mode=0620,max={MAX_TERMINALS}",
-    )
+    _mount_terminals(f"{folder}/pts")
+    try:
+        _mount("mqueue", f"{folder}/mqueue", "mqueue", _MS_NOSUID | _MS_NODEV | _MS_NOEXEC)
+    except OSError as error:
+        if error.errno != errno.ENODEV:  # a kernel without message queues
+            raise
 
 
-def block_devices() -> None:
-    """Set `nodev` on all mounts except the devices in /dev, so that no other device node can be opened."""
-    _set_attributes("/", _AT_RECURSIVE, _MOUNT_ATTR_NODEV)
-    for name in (*_DEVICES, "pts"):
-        _set_attributes(f"/dev/{name}", 0, clear=_MOUNT_ATTR_NODEV)
+def _add_device(path: str, device: int, on_host: str) -> None:
+    """Create a device node, with a mount of its own through which it can be opened.
+
+    A user namespace cannot create nodes. There the host's is mounted read-only, which protects its owner,
+    mode and times, but not what is written to the device.
+    """
+    try:
+        os.mknod(path, stat.S_IFCHR, device)
+    except PermissionError:
+        os.mknod(path)
+        source, added = on_host, _MOUNT_ATTR_RDONLY
+    else:
+        os.chmod(path, 0o666)  # noqa: S103 - as on any host
+        source, added = path, 0
+    _mount(source, path, "", MS_BIND)
+    _set_attributes(path, 0, added, clear=_MOUNT_ATTR_NODEV)
+
+
+def _mount_terminals(folder: str) -> None:
+    flags, options = _MS_NOSUID | _MS_NOEXEC, f"newinstance,ptmxmode=0666,mode=0620,max={MAX_TERMINALS}"
+    try:
+        _mount("devpts", folder, "devpts", flags, f"{options},gid={_TTY_GROUP}")
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # a user namespace that lacks the group
+            raise
+        _mount("devpts", folder, "devpts", flags, options)
 
 
 def _set_attributes(path: str, flags: int, added: int = 0, clear: int = 0) -> None:

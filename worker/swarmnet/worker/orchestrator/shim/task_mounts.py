@@ -1,4 +1,4 @@
-"""Setup of a task's mounts, and of its secrets and configs as files on private tmpfs mounts.
+"""Setup of a task's mounts, and of its secrets and configs as files on a private tmpfs.
 
 Sources are opened before the task leaves the host's root, and targets are resolved afterwards inside the
 task's root, so a symbolic link in an image cannot lead to the host. The kernel copies secrets from the
@@ -109,18 +109,21 @@ class TaskMounts:
 
     def place(self, *, on_host: bool) -> None:
         make = make_on_host if on_host else make_in_image
+        for mount in self._mounts:
+            mount.open_device()
         for mount in sorted(self._mounts, key=lambda each: os.path.realpath(each.target)):
             mount.place(make)
         if self._files:
-            place_files(self._files, FILES_FD, make, [os.path.realpath(each.target) for each in self._mounts])
+            place_files(self._files, FILES_FD, make)
             os.close(FILES_FD)
 
 
 class Mount:
     """One mount of a task.
 
-    `kind` is "bind", "follow" for a bind mount that receives the host's later mounts, or a file system type.
-    `options` are those of mount(8). `exact` forbids symbolic links in the source.
+    `kind` is "bind", "follow" for a bind mount that receives the host's later mounts, "device" for one of the
+    task's own devices, or a file system type. `options` are those of mount(8). `exact` forbids symbolic links
+    in the source.
     """
 
     def __init__(
@@ -136,7 +139,7 @@ class Mount:
 
     def open(self) -> None:
         """Open the source as a detached mount. Repeated calls do nothing."""
-        if self._tree >= 0:
+        if self._tree >= 0 or self._kind == "device":
             return
         if self._kind in ("bind", "follow"):
             self._tree = (_open_exactly if self._is_exact else _open_with_links)(self._source)
@@ -145,6 +148,12 @@ class Mount:
             self._tree = _file_system(self._kind, self._source, self._options)
         self._is_folder = os.path.isdir(f"/proc/self/fd/{self._tree}")
         _set_attributes(self._tree, self._attributes, _MS_SLAVE if self._kind == "follow" else _MS_PRIVATE)
+
+    def open_device(self) -> None:
+        """Open the source if it is a device. Call this in the task's root, before a mount can cover /dev."""
+        if self._kind == "device":
+            self._tree, self._is_folder = _open_tree(_AT_FDCWD, f"/dev/{self._source}"), False
+            _set_attributes(self._tree, self._attributes & _RDONLY, _MS_PRIVATE)
 
     def place(self, make: Callable[[str, bool], None]) -> None:
         """Attach the mount at its target, after `make(path, is_directory)` has created the mount point."""
@@ -160,53 +169,33 @@ class File:
         self.owner = uid, gid
 
 
-def place_files(
-    files: Sequence[File], memory: int, make: Callable[[str, bool], None], mounted: Sequence[str] = ()
-) -> None:
-    """Copy secrets and configs from the memfd `memory` to read-only tmpfs mounts at their targets.
+def place_files(files: Sequence[File], memory: int, make: Callable[[str, bool], None]) -> None:
+    """Copy secrets and configs from the memfd `memory` to a tmpfs, and mount each read-only at its target.
 
-    A new directory under /run becomes one tmpfs with all its files. Elsewhere, or if the tmpfs would overlap
-    a path in `mounted`, each file is mounted individually, so that its directory stays writable.
+    As in Docker, a file can be executed, and its directory stays writable.
     """
-    folders: dict[str, list[tuple[File, int]]] = {}
-    offset = 0
-    for file in files:
-        folder = os.path.realpath(os.path.dirname(file.target))  # else /var/run/secrets covers /run/secrets
-        own = folder.startswith("/run/") and not any(_overlaps(folder, each) for each in mounted)
-        together = own and not os.path.isdir(folder)
-        folders.setdefault(folder if together else file.target, []).append((file, offset))
+    tree, offset = _file_system("tmpfs", "tmpfs", "mode=755"), 0
+    for number, file in enumerate(files):
+        _write(tree, str(number), file, memory, offset)
         offset += file.size
-    for target, inside in sorted(folders.items()):
-        tree = _tmpfs("mode=755")
-        for file, start in inside:
-            _write(tree, file, memory, start)
-        for below in (each for each in folders if each.startswith(f"{target}/")):
-            _make_folders(tree, below[len(target) + 1 :])
-        _set_attributes(tree, _RDONLY | _NOSUID | _NODEV | _NOEXEC)
-        alone = target == inside[0][0].target
-        make(target, not alone)
-        _move(_clone_file(tree, os.path.basename(target)) if alone else os.dup(tree), target)
-        os.close(tree)
+    _set_attributes(tree, _RDONLY | _NOSUID | _NODEV)
+    for file, single in zip(files, _clone_files(tree, len(files)), strict=True):
+        make(file.target, False)
+        _move(single, file.target)
+    os.close(tree)
 
 
-def _overlaps(folder: str, mounted: str) -> bool:
-    """Report whether one path equals or contains the other. A mount of /run itself does not count."""
-    one, other = f"{folder}/", f"{mounted}/"
-    return mounted != "/run" and (one.startswith(other) or other.startswith(one))
-
-
-def _clone_file(tree: int, name: str) -> int:
-    """Return a detached mount of one file in `tree`. Before Linux 6.15, this needs an attached tree."""
+def _clone_files(tree: int, count: int) -> list[int]:
+    """Return a detached mount of each file in `tree`. Before Linux 6.15, this needs an attached tree."""
     _call(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, _STAGING, _MOVE_MOUNT_F_EMPTY_PATH)
     try:
-        return _open_tree(tree, name)
+        return [_open_tree(tree, str(number)) for number in range(count)]
     finally:
         check(libc.umount2(_STAGING, MNT_DETACH), "umount2")
 
 
-def _write(folder: int, file: File, memory: int, offset: int) -> None:
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-    target = os.open(os.path.basename(file.target), flags, 0o600, dir_fd=folder)
+def _write(folder: int, name: str, file: File, memory: int, offset: int) -> None:
+    target = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=folder)
     left = file.size
     while left:
         sent = os.sendfile(target, memory, offset + file.size - left, left)
@@ -216,19 +205,6 @@ def _write(folder: int, file: File, memory: int, offset: int) -> None:
     os.fchown(target, *file.owner)
     os.fchmod(target, file.mode)
     os.close(target)
-
-
-def _make_folders(tree: int, path: str) -> None:
-    """Create the mount points at `path` in `tree`, before the tree becomes read-only."""
-    folder = ""
-    for part in path.split("/"):
-        folder = os.path.join(folder, part)
-        if not os.access(folder, os.F_OK, dir_fd=tree):
-            os.mkdir(folder, dir_fd=tree)
-
-
-def _tmpfs(options: str) -> int:
-    return _file_system("tmpfs", "tmpfs", options)
 
 
 def _file_system(kind: str, source: str, options: str) -> int:
