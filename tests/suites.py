@@ -184,7 +184,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
             Part("datapath", f"attack hitless kernel kills {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("qemu", _STOCK, "kernel", lab_kernel="qemu"),
-            Part("programs", f"engine kv tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
+            Part("programs", f"engine kv parity tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("root", "unit", "root -extended", options=_PATIENT),
             Part("costly", _COSTLY_UNITS, _PLAIN_UNITS, labs=0, niceness=4, options=_PATIENT),
             Part("extended", f"explore unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
@@ -219,7 +219,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         ]
     ],
     "test-applications": [[Part("applications", "applications", needs_esp=True)]],
-    "test-engine": [[Part("engine", "engine", "-kernel")]],
+    "test-engine": [[Part("engine", "engine parity", "-kernel")]],
     "test-compose": [[Part("compose", "compose", options="-s")]],
     "test-docker-tools": [
         [Part("tools", f"tools {_DOCKER}", "-kernel")],

@@ -1,0 +1,57 @@
+"""Generated services give a task the same view as a process and as a container of a real Docker engine.
+
+SERVICES=500 compares more of them, and SEED=n starts at that seed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+from tests.engine.engine import Engine, private_network, running
+from tests.parity import services
+from tests.parity.differences import INTENDED, unexplained
+from tests.parity.executors import both
+from tests.timeouts import TIMEOUT_S
+
+COUNT: Final = int(os.environ.get("SERVICES", "20"))
+FIRST: Final = int(os.environ.get("SEED") or 0)
+MANUAL: Final = Path(__file__).parents[2] / "docs/service-reference.md"
+
+
+@pytest.fixture(scope="module")
+def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    with private_network() as popen, running(tmp_path_factory.mktemp("engine"), popen) as engine:
+        yield engine
+
+
+@pytest.fixture
+def host_folder(tmp_path: Path) -> Path:
+    """The sources of bind mounts."""
+    (folder := tmp_path / "host").joinpath("folder").mkdir(parents=True)
+    for name in ("file", "folder/file"):
+        (folder / name).write_text(name)
+    return folder
+
+
+@pytest.mark.timeout(TIMEOUT_S + 30 * COUNT)
+async def test_generated_services_differ_only_as_intended(
+    engine: Engine, tmp_path: Path, host_folder: Path
+) -> None:
+    reports = []
+    async with both(engine, tmp_path) as executors:
+        for seed in range(FIRST, FIRST + COUNT):
+            service = services.draw(seed, host_folder)
+            if differences := list(unexplained(service, *await executors.observe(service))):
+                reports.append("\n".join(map(str, (service, *differences))))
+    assert not reports, "\n\n".join(reports)
+
+
+def test_manual_lists_the_intended_differences() -> None:
+    section = MANUAL.read_text().partition("\n## Differences from Docker\n")[2].partition("\n## ")[0]
+    _heading, _rule, *subjects = re.findall(r"^\| (.*?) \|", section, re.MULTILINE)
+    assert subjects == list(INTENDED)
