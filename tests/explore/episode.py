@@ -42,6 +42,7 @@ from tests.explore.invariants import (
     orchestration,
     packets,
     reports,
+    sandboxes,
     slots,
     volumes,
 )
@@ -110,6 +111,7 @@ INVARIANTS: Final = (
     slots.reboots_fail_no_task,
     slots.adopted_tasks_keep_their_logs,
     files.tasks_have_their_files,
+    sandboxes.tasks_are_confined,
     reports.logs_have_no_errors,
 )
 _SHOWN: Final = 8

@@ -14,6 +14,7 @@ from tests.explore.model.slots import Copy, Run, Slot
 from tests.explore.model.state import DATA_FOLDER, Service
 
 _RECORDER: Final = Path(__file__).with_name("recorder.py").read_text()
+_HARDENING: Final = ("--cap-drop=ALL", "--cap-add=CHOWN", "--cap-add=DAC_OVERRIDE")
 JOB: Final = "os._exit(len(journal.recv(1)))"
 """The program of a job, which completes or fails when the journal tells it to."""
 
@@ -45,6 +46,7 @@ class Journal:
         data = f"{DATA_FOLDER}/writers {'ro' if service.readonly else 'rw'} {service.volume}"
         return [
             self.mount,
+            *(_HARDENING if service.serial % 2 else ()),
             f"--env=SLOT={name} {service.serial} {{{{.Task.Slot}}}}",
             "--env=NODE={{.Node.Hostname}} {{.Node.ID}}",
             f"--env=DATA={data if service.volume else ''}",

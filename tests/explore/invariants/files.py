@@ -18,7 +18,7 @@ def tasks_have_their_files(evidence: Evidence) -> Iterator[str]:
 
 
 def wrong_files(model: Model, endpoints: Iterable[Endpoint]) -> Iterator[str]:
-    processes = _servers()
+    processes = server_processes()
     for task in (each for each in endpoints if each.owner in model.services):
         if task.id not in processes:
             yield f"{task} ({task.id}) has no process"
@@ -31,7 +31,7 @@ def wrong_files(model: Model, endpoints: Iterable[Endpoint]) -> Iterator[str]:
                 yield f"{task} has {found[:20]!r} in {target}, but its {kind} is {name or 'none'}"
 
 
-def _servers() -> dict[str, Path]:
+def server_processes() -> dict[str, Path]:
     """Return the /proc directory of each task's server."""
     found = {}
     for process in Path("/proc").glob("[0-9]*"):
