@@ -89,11 +89,7 @@ def for_task(
         "Env": [*spec.own_variables, *spec.variables],
         "User": service_spec.user,
         "WorkingDir": service_spec.workdir,
-        "Labels": {
-            **dict(each.split("=", 1) for each in service_spec.container_labels),
-            **_swarm_labels(spec),
-            **labels,
-        },
+        "Labels": {**spec.labels, **labels},
         "Tty": service_spec.tty,
         "OpenStdin": service_spec.open_stdin,
         "StopSignal": service_spec.stop_signal or None,
@@ -128,19 +124,6 @@ def for_task(
             "RestartPolicy": _NO_RESTART,
         },
     }
-
-
-def _swarm_labels(spec: TaskSpec) -> dict[str, str]:
-    """Return the labels by which tools for docker swarm find the container of a service's task."""
-    labels = {
-        "node.id": spec.node_id,
-        "service.id": spec.service_id,
-        "service.name": spec.service,
-        "task": "",
-        "task.id": spec.task_id,
-        "task.name": f"{spec.name}.{spec.task_id}",
-    }
-    return {f"com.docker.swarm.{key}": value for key, value in labels.items()} if spec.service_id else {}
 
 
 def _swap(limits: types.Resources) -> dict[str, int]:

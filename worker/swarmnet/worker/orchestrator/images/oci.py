@@ -35,6 +35,7 @@ class Contents:
 
     config: Mapping[str, Any]
     layers: tuple[tuple[str, str], ...]
+    config_digest: str = ""
     format: str = _FORMAT
 
     @property
@@ -68,7 +69,8 @@ def read(layout: Path) -> Contents:
     """
     manifest = _manifest(layout)
     config = document(layout, manifest["config"]["digest"], documents.CONFIG)
-    return Contents(config, tuple((each["digest"], each["mediaType"]) for each in manifest["layers"]))
+    layers = tuple((each["digest"], each["mediaType"]) for each in manifest["layers"])
+    return Contents(config, layers, manifest["config"]["digest"])
 
 
 def config_digest(layout: Path) -> str:
