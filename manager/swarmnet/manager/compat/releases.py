@@ -15,6 +15,8 @@ from swarmnet.core.network.ipam import allocatable_range
 from swarmnet.core.network.networks import lanes_of
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.constraints import parse_constraints
+from swarmnet.core.orchestrator.image_names import HOST
+from swarmnet.core.orchestrator.log_options import has_attributes
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.templates import has_templates
@@ -56,6 +58,27 @@ def check_extra_hosts(transaction: Transaction, spec: types.ServiceSpec) -> None
     """Raise FailedPrecondition if a worker would fail to parse one of the spec's extra hosts."""
     if any(each.endswith(f":{HOST_GATEWAY}") for each in spec.dns.hosts):
         require_feature(transaction, Feature.HOST_GATEWAY)
+
+
+def check_log_attributes(
+    transaction: Transaction, spec: types.ServiceSpec, before: types.ServiceSpec | None = None
+) -> None:
+    """Raise FailedPrecondition if a spec gains log attributes that an older worker's processes would reject.
+
+    A Docker engine accepts them under any release, and the scheduler finds its node.
+    """
+    if not has_attributes(spec.log_driver) or is_enabled(transaction, Feature.LOG_ATTRIBUTES):
+        return
+    if (
+        before is not None
+        and has_attributes(before.log_driver)
+        and (spec.image == HOST) == (before.image == HOST)
+    ):
+        return
+    workers = [each for each in transaction.scan(types.Node) if each.role == types.ROLE_WORKER]
+    has_engine = any("docker" in each.capabilities.executors for each in workers)
+    if spec.image == HOST or (workers and not has_engine):
+        require_feature(transaction, Feature.LOG_ATTRIBUTES)
 
 
 def _check_sources(transaction: Transaction, rules: Iterable[types.AllowRule]) -> None:

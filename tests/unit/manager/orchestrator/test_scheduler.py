@@ -12,6 +12,7 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.abilities import Ability
+from swarmnet.core.compat.version import V0_7, V0_8
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.endpoints import Claim, Endpoint, claim, public_key, verify
 from swarmnet.core.orchestrator.constraints import parse_constraint
@@ -98,6 +99,20 @@ def test_newer_mount_options_need_an_upgraded_worker() -> None:
     local.edit(state, types.Node, "node-w1", lambda node: node.capabilities.MergeFrom(known))
     local.settle(state, *ALL)
     assert [task.node_id for task in local.tasks(state)] == ["node-w1"]
+
+
+@pytest.mark.parametrize(
+    ("version", "image", "is_placed"), [(V0_7, "host", False), (V0_7, "nginx", True), (V0_8, "host", True)]
+)
+def test_log_attributes_need_a_new_worker_or_a_container(version: int, image: str, is_placed: bool) -> None:
+    node = local.node("w1", 1)
+    node.capabilities.MergeFrom(
+        types.NodeCapabilities(cluster_version=version, features=FEATURES, executors=["docker"])
+    )
+    web = local.service("web", 1, image=image, log_driver={"options": {"tag": "x"}})
+    (task,) = local.tasks(swarm(node, web))
+    assert bool(task.node_id) == is_placed
+    assert is_placed or "1 node in need of an upgrade for a process task's log option tag" in task.message
 
 
 def test_egress_rules_need_a_node_that_can_enforce_them() -> None:

@@ -92,8 +92,8 @@ async def test_oom_score_adj_is_applied(bench: Bench) -> None:
     [
         ({"tty": True}, "have no terminal"),
         ({"open_stdin": True}, "have no input"),
-        ({"log_driver": types.LogDriver(name="syslog")}, "no log driver 'syslog'"),
-        ({"log_driver": types.LogDriver(options={"tag": "x"})}, "no log option 'tag'"),
+        ({"log_driver": types.LogDriver(name="syslog")}, "no log driver 'syslog'.*log-shipping.md"),
+        ({"log_driver": types.LogDriver(options={"compress": "true"})}, "no log option 'compress'"),
     ],
 )
 async def test_container_only_options_are_refused(bench: Bench, options: dict[str, Any], why: str) -> None:

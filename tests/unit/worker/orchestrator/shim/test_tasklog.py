@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.core.orchestrator.log_options import MAX_ATTRIBUTES_BYTES
 from swarmnet.worker.orchestrator.log_queries import read_logs
 from swarmnet.worker.orchestrator.shim import tasklog
 from swarmnet.worker.orchestrator.shim.tasklog import MAX_LINE_BYTES, Writer, read, segments, tail
@@ -129,3 +131,52 @@ def test_log_resumes_after_a_failed_rotation(tmp_path, monkeypatch):
         writer.feed("o", b"x" * 50 + b"\nlost\n", 2)
     writer.feed("o", b"again\n", 3)
     assert logged(tmp_path, read(str(tmp_path), 0)[1]) == [b"again"]
+
+
+def test_readers_skip_the_longest_attributes(tmp_path: Path) -> None:
+    Writer(str(tmp_path), attributes="a" * MAX_ATTRIBUTES_BYTES).feed(
+        "e", b"x" * MAX_LINE_BYTES + b"y z\n", 1
+    )
+    lines, _ = read(str(tmp_path), 0, max_bytes=1)
+    assert [(len(each.data), each.error, each.continued) for each in lines[:1]] == [
+        (MAX_LINE_BYTES, True, True)
+    ]
+    assert logged(tmp_path)[1:] == [b"y z"]
+
+
+def test_attributes_do_not_multiply_the_writers_memory(tmp_path: Path) -> None:
+    writer = Writer(str(tmp_path), attributes="a" * MAX_ATTRIBUTES_BYTES)
+    tracemalloc.start()
+    try:
+        writer.feed("o", b"\n" * 1000, 1)
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def inodes(folder: Path, pattern: str) -> list[int]:
+    return [each.stat().st_ino for each in sorted(folder.glob(pattern))]
+
+
+def test_links_follow_the_rotation(tmp_path: Path) -> None:
+    writer = Writer(str(tmp_path), 100, 3, link_prefix=f"{tmp_path}/web@")
+    writer.feed("o", b"a line\n" * 101, 1)
+    assert inodes(tmp_path, "web@*.log") == inodes(tmp_path, "log.*")
+    assert len(inodes(tmp_path, "log.*")) == 3
+
+
+def test_failed_link_loses_no_line_and_is_made_later(tmp_path: Path) -> None:
+    writer = Writer(str(tmp_path), link_prefix=f"{tmp_path}/links/web@")
+    writer.feed("o", b"one\n", 1)
+    (tmp_path / "links").mkdir()
+    writer.feed("o", b"two\n", 2)
+    assert [each.read_bytes() for each in tmp_path.glob("links/*")] == [b"1 o. one\n2 o. two\n"]
+
+
+@pytest.mark.parametrize("is_log_kept", [True, False])
+def test_link_shows_the_log_of_a_restarted_task(tmp_path: Path, is_log_kept: bool) -> None:
+    Writer(str(tmp_path), link_prefix=f"{tmp_path}/web@").feed("o", b"one\n", 1)
+    if not is_log_kept:
+        next(tmp_path.glob("log.*")).unlink()
+    Writer(str(tmp_path), link_prefix=f"{tmp_path}/web@").feed("o", b"two\n", 2)
+    assert inodes(tmp_path, "web@*.log") == inodes(tmp_path, "log.*")
