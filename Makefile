@@ -142,7 +142,7 @@ help-all: help
 	@:$(info $(MORE_HELP))
 
 # --- setup: each step leaves a stamp file and runs again only when its inputs change
-setup: bytecode .venv/bin/promtool .venv/bin/cnitool $(UML) .venv/.qemu
+setup: bytecode .venv/bin/promtool .venv/bin/cnitool .venv/rsyslog $(UML) .venv/.qemu
 	@$(PREPARE_KERNEL)
 
 # A lab starts many processes at once, and in user-mode-linux compiling is slow. pytest compiles test_*.py itself.
@@ -244,6 +244,13 @@ $(UML): packaging/linux.uml | .venv/.packages
 	@rm -rf $@.new
 	mkdir -p $@.new
 	packaging/from-debian --with-dependencies bookworm $(CURDIR)/$@.new firewalld ufw dbus-daemon systemd dash coreutils grep
+	mv $@.new $@
+
+# The shipper of docs/log-shipping.md. Installing it would make it this machine's system logger.
+.venv/rsyslog: | .venv/.packages
+	@rm -rf $@.new
+	mkdir -p $@.new
+	packaging/from-debian bookworm $(CURDIR)/$@.new rsyslog libestr0 libfastjson4
 	mv $@.new $@
 
 # Compose v2 is available from Debian 13.
