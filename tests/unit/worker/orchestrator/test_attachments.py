@@ -71,7 +71,7 @@ class Scene:
         )
         self.folder = taskdir.directory(folder, TASK).path
         self.folder.mkdir(parents=True)
-        self._log = tasklog.Writer(str(self.folder))
+        self._log = tasklog.Writer(str(self.folder), link_prefix="", attributes="")
 
     async def _read_container(self, asked: dispatcher.LogPosition) -> dispatcher.LogAnswer | None:
         """Return the container's log one line per call."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,13 +14,15 @@ from swarmnet.worker.orchestrator.log_queries import read_logs
 from swarmnet.worker.orchestrator.shim import tasklog
 from swarmnet.worker.orchestrator.shim.tasklog import MAX_LINE_BYTES, Writer, read, segments, tail
 
+make_writer = partial(Writer, link_prefix="", attributes="")
+
 
 def logged(folder: Path, position: int = 0) -> list[bytes]:
     return [line.data for line in read(str(folder), position)[0]]
 
 
 def test_lines_come_back_with_their_time_and_stream(tmp_path: Path) -> None:
-    writer = Writer(str(tmp_path))
+    writer = make_writer(str(tmp_path))
     writer.feed("o", b"one\ntw", 1)
     writer.feed("e", b"bad\n", 2)
     writer.feed("o", b"o\n", 3)
@@ -32,7 +35,7 @@ def test_lines_come_back_with_their_time_and_stream(tmp_path: Path) -> None:
 
 
 def test_incomplete_line_is_written_at_eof(tmp_path: Path) -> None:
-    writer = Writer(str(tmp_path))
+    writer = make_writer(str(tmp_path))
     writer.feed("o", b"rest", 1)
     assert logged(tmp_path) == []
     writer.feed("o", b"", 2)
@@ -42,7 +45,7 @@ def test_incomplete_line_is_written_at_eof(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("end", [b"", b"\n"])
 def test_long_line_is_split_without_loss(tmp_path: Path, end: bytes) -> None:
-    writer = Writer(str(tmp_path))
+    writer = make_writer(str(tmp_path))
     long = b"x" * (2 * MAX_LINE_BYTES + 5)
     writer.feed("o", long + end, 1)
     writer.feed("o", b"", 2)
@@ -53,7 +56,7 @@ def test_long_line_is_split_without_loss(tmp_path: Path, end: bytes) -> None:
 
 def test_reader_skips_deleted_segments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 1000)
-    writer = Writer(str(tmp_path))
+    writer = make_writer(str(tmp_path))
     position, seen = 0, []
     for number in range(200):
         writer.feed("o", b"%d\n" % number, 1)
@@ -72,7 +75,7 @@ def test_tail_spans_segments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wanted: int, found: int | None
 ) -> None:
     monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 1000)
-    writer = Writer(str(tmp_path))
+    writer = make_writer(str(tmp_path))
     for number in range(200):
         writer.feed("o", b"%d\n" % number, 1)
     position, lines = tail(str(tmp_path), wanted), []
@@ -89,7 +92,7 @@ def test_a_log_that_is_not_there_is_empty(tmp_path: Path) -> None:
 
 
 def test_corrupt_records_are_skipped(tmp_path: Path) -> None:
-    writer = Writer(str(tmp_path))
+    writer = make_writer(str(tmp_path))
     writer.feed("o", b"one\n", 1)
     with (tmp_path / f"log.{0:020}").open("ab") as file:
         file.write(bytes(50) + b"\n17\n")
@@ -100,7 +103,7 @@ def test_corrupt_records_are_skipped(tmp_path: Path) -> None:
 def test_busy_task_leaves_room_for_others_in_a_reply(tmp_path: Path) -> None:
     for name, lines in (("chatty", 200_000), ("quiet", 3)):
         (tmp_path / name).mkdir()
-        Writer(str(tmp_path / name)).feed("o", b"a line of some length\n" * lines, 1)
+        make_writer(str(tmp_path / name)).feed("o", b"a line of some length\n" * lines, 1)
     positions = [dispatcher.LogPosition(task_id=name, tail=-1) for name in ("chatty", "quiet")]
     answer = read_logs(dispatcher.LogQuestion(tasks=positions), tmp_path.joinpath)
     assert sum(line.task_id == "quiet" for line in answer.lines) == 3
@@ -112,11 +115,11 @@ def test_busy_task_leaves_room_for_others_in_a_reply(tmp_path: Path) -> None:
 @pytest.mark.parametrize("torn", [b"", b"17 o. cut sh"])
 def test_new_writer_continues_a_rotated_log(tmp_path, torn):
     folder = str(tmp_path)
-    tasklog.Writer(folder, 50).feed("o", b"x" * 50 + b"\nold\n", 1)
+    make_writer(folder, 50).feed("o", b"x" * 50 + b"\nold\n", 1)
     position = tasklog.tail(folder, 0)
     with max(tmp_path.glob("log.*")).open("ab") as file:
         file.write(torn)
-    tasklog.Writer(folder, 50).feed("o", b"new\n", 2)
+    make_writer(folder, 50).feed("o", b"new\n", 2)
     assert [each.data for each in tasklog.read(folder, position)[0]] == [b"new"]
 
 
@@ -124,7 +127,7 @@ def test_log_resumes_after_a_failed_rotation(tmp_path, monkeypatch):
     def refuse(*_):
         raise OSError("no inodes")
 
-    writer = Writer(str(tmp_path), 50)
+    writer = make_writer(str(tmp_path), 50)
     writer.feed("o", b"first\n", 1)
     with monkeypatch.context() as patch:
         patch.setattr(tasklog.os, "open", refuse)
@@ -134,7 +137,7 @@ def test_log_resumes_after_a_failed_rotation(tmp_path, monkeypatch):
 
 
 def test_readers_skip_the_longest_attributes(tmp_path: Path) -> None:
-    Writer(str(tmp_path), attributes="a" * MAX_ATTRIBUTES_BYTES).feed(
+    make_writer(str(tmp_path), attributes="a" * MAX_ATTRIBUTES_BYTES).feed(
         "e", b"x" * MAX_LINE_BYTES + b"y z\n", 1
     )
     lines, _ = read(str(tmp_path), 0, max_bytes=1)
@@ -145,7 +148,7 @@ def test_readers_skip_the_longest_attributes(tmp_path: Path) -> None:
 
 
 def test_attributes_do_not_multiply_the_writers_memory(tmp_path: Path) -> None:
-    writer = Writer(str(tmp_path), attributes="a" * MAX_ATTRIBUTES_BYTES)
+    writer = make_writer(str(tmp_path), attributes="a" * MAX_ATTRIBUTES_BYTES)
     tracemalloc.start()
     try:
         writer.feed("o", b"\n" * 1000, 1)
@@ -159,14 +162,14 @@ def inodes(folder: Path, pattern: str) -> list[int]:
 
 
 def test_links_follow_the_rotation(tmp_path: Path) -> None:
-    writer = Writer(str(tmp_path), 100, 3, link_prefix=f"{tmp_path}/web@")
+    writer = make_writer(str(tmp_path), 100, 3, link_prefix=f"{tmp_path}/web@")
     writer.feed("o", b"a line\n" * 101, 1)
     assert inodes(tmp_path, "web@*.log") == inodes(tmp_path, "log.*")
     assert len(inodes(tmp_path, "log.*")) == 3
 
 
 def test_failed_link_loses_no_line_and_is_made_later(tmp_path: Path) -> None:
-    writer = Writer(str(tmp_path), link_prefix=f"{tmp_path}/links/web@")
+    writer = make_writer(str(tmp_path), link_prefix=f"{tmp_path}/links/web@")
     writer.feed("o", b"one\n", 1)
     (tmp_path / "links").mkdir()
     writer.feed("o", b"two\n", 2)
@@ -175,8 +178,8 @@ def test_failed_link_loses_no_line_and_is_made_later(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("is_log_kept", [True, False])
 def test_link_shows_the_log_of_a_restarted_task(tmp_path: Path, is_log_kept: bool) -> None:
-    Writer(str(tmp_path), link_prefix=f"{tmp_path}/web@").feed("o", b"one\n", 1)
+    make_writer(str(tmp_path), link_prefix=f"{tmp_path}/web@").feed("o", b"one\n", 1)
     if not is_log_kept:
         next(tmp_path.glob("log.*")).unlink()
-    Writer(str(tmp_path), link_prefix=f"{tmp_path}/web@").feed("o", b"two\n", 2)
+    make_writer(str(tmp_path), link_prefix=f"{tmp_path}/web@").feed("o", b"two\n", 2)
     assert inodes(tmp_path, "web@*.log") == inodes(tmp_path, "log.*")
