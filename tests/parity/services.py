@@ -136,7 +136,8 @@ def _limits(service: Service, dice: _Dice) -> None:
         spec.limits.nano_cpus = dice.choice((5, 10)) * 10**8
     if dice.sometimes():
         spec.limits.pids = dice.choice((100, 500))
-    for name, soft, hard in dice.some((("nofile", 512, 1024), ("core", 0, 0), ("memlock", 4096, 8192)), 0.2):
+    # runc 1.1 may raise the soft limit of a command's open files to the hard one.
+    for name, soft, hard in dice.some((("nofile", 1024, 1024), ("core", 0, 0), ("memlock", 4096, 8192)), 0.2):
         spec.ulimits.add(name=name, soft=soft, hard=hard)
     spec.sysctls.extend(dice.some(("net.core.somaxconn=77", "kernel.shmmax=1000000"), 0.2))
     spec.oom_score_adj = dice.choice((0, 0, 0, 300))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import resource
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -21,12 +22,28 @@ from tests.timeouts import TIMEOUT_S
 COUNT: Final = int(os.environ.get("SERVICES", "20"))
 FIRST: Final = int(os.environ.get("SEED") or 0)
 MANUAL: Final = Path(__file__).parents[2] / "docs/service-reference.md"
+_WITHOUT_NETWORKS: Final = ("--bridge=none", "--iptables=false", "--ip6tables=false")
+"""Tasks use none of the engine's networks, and user-mode-linux cannot provide them with nftables."""
+_BELOW_ROOT_CGROUP: Final = """
+if [ "$(cat /proc/self/cgroup)" = 0::/ ]; then
+  cd /sys/fs/cgroup && echo +memory >cgroup.subtree_control && mkdir -p engine && echo $$ >engine/cgroup.procs
+fi
+exec "$@"
+"""
+"""In the root of cgroup v2, the engine concludes that the kernel cannot limit swap."""
 
 
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    with private_network() as popen, running(tmp_path_factory.mktemp("engine"), popen) as engine:
-        yield engine
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # as the engine does for itself
+    with private_network() as popen:
+
+        def start(argv, **options):
+            return popen(["sh", "-c", _BELOW_ROOT_CGROUP, "sh", *argv, *_WITHOUT_NETWORKS], **options)
+
+        with running(tmp_path_factory.mktemp("engine"), start) as engine:
+            yield engine
 
 
 @pytest.fixture
@@ -42,13 +59,14 @@ def host_folder(tmp_path: Path) -> Path:
 async def test_generated_services_differ_only_as_intended(
     engine: Engine, tmp_path: Path, host_folder: Path
 ) -> None:
-    reports = []
+    failed = []
     async with both(engine, tmp_path) as executors:
         for seed in range(FIRST, FIRST + COUNT):
             service = services.draw(seed, host_folder)
             if differences := list(unexplained(service, *await executors.observe(service))):
-                reports.append("\n".join(map(str, (service, *differences))))
-    assert not reports, "\n\n".join(reports)
+                print(service, *differences, sep="\n", flush=True)
+                failed.append(seed)
+    assert not failed
 
 
 def test_manual_lists_the_intended_differences() -> None:

@@ -285,6 +285,8 @@ def _make_devices(folder: str) -> None:
         os.symlink(f"/proc/self/fd/{number}", f"{folder}/{name}")
     os.symlink("/proc/self/fd", f"{folder}/fd")
     os.symlink("pts/ptmx", f"{folder}/ptmx")
+    if os.path.exists("/proc/kcore"):  # as in Docker, although that file is masked
+        os.symlink("/proc/kcore", f"{folder}/core")
     for name in ("shm", "pts", "mqueue"):
         os.mkdir(f"{folder}/{name}")
     _mount("tmpfs", f"{folder}/shm", "tmpfs", _MS_NOSUID | _MS_NODEV, "mode=1777")
