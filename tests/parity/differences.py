@@ -31,6 +31,7 @@ _RECIPES_OF_CAPABILITIES: Final = {
     "make a device": "MKNOD",
     "raise the priority": "SYS_NICE",
     "chroot": "SYS_CHROOT",
+    "drop privileges": "SETGID",
     "give a silenced log away": "CHOWN",
     "take over the data": "CHOWN",
 }
