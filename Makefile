@@ -116,7 +116,7 @@ Benchmark (prints JSON lines):
   bench-cni               Attaching a container, compared with scaling a service and with the bridge plugin
   bench-datapath          Programming the data path, compared with `ip` [ARGS=--quick]
   bench-dns               CPU time of a DNS answer, compared with dnsmasq
-  bench-docker            Costs and failed requests, compared with docker swarm and 0.6.0 [ARGS="--only dense"]
+  bench-docker            Costs and failed requests, compared with docker swarm and 0.7.0 [ARGS="--only dense"]
   bench-docker-api        Load on a manager from a waiting Docker client
   bench-gossip            Gossip, compared with memberlist [ARGS=--quick or "--only update --nodes 50"]
   bench-idle-connections  Call latency with 10,000 idle unauthenticated connections

@@ -34,7 +34,7 @@ from bench.previous_release import ROOT, install_release, is_compiled
 from bench.report import Report, Target, new_parser, parse, reporting
 
 _CURRENT: Final = Path(sys.executable).parent
-_NO_WORSE: Final = Target(1.0, "ratio")
+_NO_WORSE: Final = {"docker": Target(1.0, "ratio"), "previous": Target(1.1, "ratio")}
 
 
 class Contender(NamedTuple):
@@ -101,7 +101,7 @@ def compare(report: Report, section: str, contenders: Sequence[Contender], round
                 f"{figure.case} (beside {peer.name})",
                 figure.unit,
                 ours,
-                _NO_WORSE if figure.no_worse_than == peer.role else figure.at_most,
+                _NO_WORSE[peer.role] if figure.no_worse_than == peer.role else figure.at_most,
                 peer=values[peer.role],
                 peer_name=peer.name,
                 in_turns=len(ours) == len(values[peer.role]) == rounds,
@@ -112,7 +112,7 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--only", choices=list(SECTIONS), action="append")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--beside", default="0.6.0", metavar="RELEASE", help="empty for only Docker")
+    parser.add_argument("--beside", default="0.7.0", metavar="RELEASE", help="empty for only Docker")
     arguments = parse(parser, rounds=1, beside="")
     if arguments.rounds < 1:
         parser.error("--rounds must be at least 1")

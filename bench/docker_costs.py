@@ -68,6 +68,7 @@ def measure_tasks(swarm: Swarm) -> Figures:
     with swarm.changing() as cost:
         swarm.cli("service rm many")
         swarm.wait_for_sleepers(0)
+    yield Figure(f"stop {count} tasks", "CPU s", cost.hosts, no_worse_than="previous")
     yield from _by_host(f"stop {count} tasks", cost)
     yield _measure_client(swarm)
 
@@ -93,7 +94,12 @@ def measure_health_checks(swarm: Swarm) -> Figures:
         swarm.observe(_WINDOW_S)
         wait_until(lambda: marks.stat().st_size > before, "checks have run")
     checks, due = marks.stat().st_size - before, count * cost.elapsed_s / _HEALTH_INTERVAL_S
-    yield Figure(f"one health check among {count} tasks", "CPU ms", 1000 * cost.worker / checks)
+    yield Figure(
+        f"one health check among {count} tasks",
+        "CPU ms",
+        1000 * cost.worker / checks,
+        no_worse_than="previous",
+    )
     yield Figure("health checks that ran, of one for each interval", "%", 100 * checks / due)
 
 

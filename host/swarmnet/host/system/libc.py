@@ -40,6 +40,9 @@ _AT_FDCWD = -100
 _STATX_INO, _STATX_BTIME = 0x100, 0x800
 _STATX_BYTES = 256
 _POSIX_SPAWN_SETSID = 0x80
+_POSIX_SPAWN_SETSIGDEF = 0x04
+_RESERVED_SIGNALS = (0b11 << 31).to_bytes(128, "little")
+"""The sigset_t of 32 and 33. glibc would leave them ignored in a spawned program, and so in every task."""
 _OPAQUE_BYTES = 1024
 """An upper bound on the sizes of posix_spawnattr_t and posix_spawn_file_actions_t."""
 
@@ -185,7 +188,10 @@ def spawn(command: Sequence[str], actions: Sequence[tuple[Any, ...]]) -> int:
     _check_errno(libc.posix_spawnattr_init(attributes), path)
     _check_errno(libc.posix_spawn_file_actions_init(files), path)
     try:
-        _check_errno(libc.posix_spawnattr_setflags(attributes, _POSIX_SPAWN_SETSID), path)
+        _check_errno(
+            libc.posix_spawnattr_setflags(attributes, _POSIX_SPAWN_SETSID | _POSIX_SPAWN_SETSIGDEF), path
+        )
+        _check_errno(libc.posix_spawnattr_setsigdefault(attributes, _RESERVED_SIGNALS), path)
         for action in actions:
             _check_errno(_add_file_action(files, *action), path)
         empty_environment = (ctypes.c_char_p * 1)()

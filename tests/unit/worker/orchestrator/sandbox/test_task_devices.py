@@ -94,7 +94,7 @@ import os
 from swarmnet.worker.orchestrator.sandbox import devices, rootfs
 rootfs.make_mounts_private()
 rootfs.set_up_image_root(os.path.abspath("image"), os.path.abspath("layer"), {"hosts": b""}, in_memory=True)
-devices.take_over_streams(0)
+devices.replace_null(0)
 os.write(os.open("/dev/null", os.O_WRONLY), b"discarded")
 for path in ("/dev/null", "/proc/self/fd/0", "/proc/keys"):
     try:

@@ -9,29 +9,24 @@ from swarmnet.host.system.libc import memfd_create
 
 DEVICES = {"null": (1, 3), "zero": (1, 5), "full": (1, 7), "random": (1, 8), "urandom": (1, 9), "tty": (5, 0)}
 """The major and minor numbers of the character devices in every task's /dev."""
+_NAMES = {os.makedev(*numbers): name for name, numbers in DEVICES.items()}
 
 
 def name_of(status: os.stat_result) -> str:
     """Return the name of a standard device, or "" for any other file."""
-    numbers = os.major(status.st_rdev), os.minor(status.st_rdev)
-    names = (name for name, each in DEVICES.items() if each == numbers)
-    return next(names, "") if stat.S_ISCHR(status.st_mode) else ""
+    return _NAMES.get(status.st_rdev, "") if stat.S_ISCHR(status.st_mode) else ""
 
 
-def take_over_streams(user: int) -> None:
-    """Make the standard streams the task's own. Call this as root, in the task's root.
+def replace_null(*descriptors: int) -> None:
+    """Give those descriptors that lead to the host's /dev/null the task's own. Call this in the task's root.
 
-    Through /proc/self/fd, a task could change the host's /dev/null. And only a pipe's owner can open it as
-    /dev/stdout.
+    A task could otherwise change the host's device through /proc/self/fd.
     """
-    for descriptor in (0, 1, 2):
-        status = os.fstat(descriptor)
-        if name_of(status) == "null":
+    for descriptor in descriptors:
+        if name_of(os.fstat(descriptor)) == "null":
             own = _open_null()
             os.dup2(own, descriptor)
             os.close(own)
-        elif user and stat.S_ISFIFO(status.st_mode):
-            os.fchown(descriptor, user, -1)
 
 
 def _open_null() -> int:

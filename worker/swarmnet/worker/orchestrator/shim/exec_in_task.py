@@ -13,6 +13,7 @@ import fcntl
 import os
 import sys
 
+from swarmnet.worker.orchestrator.sandbox import devices
 from swarmnet.worker.orchestrator.shim import shim
 
 TYPE_CHECKING = False
@@ -52,6 +53,7 @@ def enter(spec: shim.Spec, init: str) -> None:
     shim.forbid_imports()
     for each in opened:
         shim.enter_namespace(each)
+    devices.replace_null(0, 1, 2)
 
 
 def _open_namespaces(directory: str, init: str) -> list[int]:
