@@ -134,6 +134,7 @@ def test_line_arrives_with_its_identity_and_attributes(site):
         "task": task["ID"],
         "node": node["ID"],
         "host": "w1",
+        "offset": 0,
         "stream": "stdout",
         "attrs": {"tag": f"web.1.{task['ID']}", "team": "shop", "STAGE": "live"},
         "message": "ready",
@@ -188,7 +189,7 @@ def test_each_line_arrives_once_through_rotation_and_restarts(site):
         with site.shipper():
             site.lines("count", 2001)
     lines = site.lines("count", 0)
-    assert sorted(messages(lines)) == sorted(["ready", *map(str, range(1, 2001))])
+    assert messages(sorted(lines, key=lambda each: each["offset"])) == ["ready", *map(str, range(1, 2001))]
     assert {each["task"] for each in lines} == {task["ID"]}
     assert first not in site.files(task)
 

@@ -20,6 +20,7 @@ from swarmnet.cli.parsing.arguments import env_file_option, read_environment, wi
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import Internal, InvalidArgument, OutcomeUnknown, Unavailable
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
+from swarmnet.core.orchestrator.privileges import device_warnings
 from swarmnet.core.text.timestamps import seconds
 
 
@@ -61,6 +62,8 @@ def run(
     if given["entrypoint"] == "":  # `docker run` then drops the image's entrypoint, unlike `docker service`
         spec.entrypoint.append("")
     apply_collections(spec, given)
+    for warning in device_warnings(spec):
+        echo(f"Warning: {warning}", err=True)
     if not _has_worker(session):
         request = control_pb2.AttachNetworkRequest(ref=network, image=image, command=command)
         session.manager.AttachNetwork(request)

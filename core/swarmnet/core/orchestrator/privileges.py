@@ -97,12 +97,15 @@ def may_gain(spec: types.ServiceSpec) -> bool:
     return MAY_GAIN in spec.cap_add and not spec.no_new_privileges
 
 
-def host_devices(spec: types.ServiceSpec) -> Iterator[str]:
-    """Yield the sources of the bind mounts that name devices which a task cannot open."""
+def device_warnings(spec: types.ServiceSpec) -> Iterator[str]:
+    """Yield a warning for each bind mount that names devices which a task cannot open."""
     for mount in (each for each in spec.mounts if each.type == types.MOUNT_TYPE_BIND):
         top, _, inside = normpath(mount.source).strip("/").partition("/")
         if top == "dev" and inside.partition("/")[0] not in _USABLE_IN_DEV:
-            yield mount.source
+            yield (
+                f"a task cannot open a device through the mount of {mount.source}: "
+                "it has only null, zero, full, random, urandom and its own terminals"
+            )
 
 
 def is_namespaced(sysctl: str) -> bool:

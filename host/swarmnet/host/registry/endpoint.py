@@ -91,7 +91,7 @@ class Endpoint:
             elif self._credentials:
                 text, failure = f"{text}the credentials are wrong or have expired", Denied
             else:
-                text += "it needs --with-registry-auth"
+                text += "it needs a login, which a service gets from --with-registry-auth"
         elif status == HTTPStatus.TOO_MANY_REQUESTS:
             text = f"the rate limit of {who} is reached: wait"
             text += "" if self._credentials else ", or use --with-registry-auth"

@@ -123,7 +123,10 @@ def _proxy_fault(error: requests.RequestException, server: str, proxy: Proxy) ->
     if isinstance(cause, ssl.SSLError):
         advice = f"if it uses HTTP, begin {proxy.variable} with http://"
         return f"TLS with {proxy} failed ({cause.reason}): {advice}"
-    return f"cannot reach {proxy}: {cause.strerror or cause}" if isinstance(cause, OSError) else ""
+    if not isinstance(cause, OSError):
+        return ""
+    advice = "correct that variable or NO_PROXY for the daemon, and restart it"
+    return f"cannot reach {proxy}: {cause.strerror or cause}: {advice}"
 
 
 def _root_cause(error: BaseException) -> BaseException:

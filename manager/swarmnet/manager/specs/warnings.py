@@ -14,7 +14,7 @@ from swarmnet.core.network.access import Access
 from swarmnet.core.network.dns_servers import address_within
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.networks import ENCRYPTED, OPEN_EGRESS
-from swarmnet.core.orchestrator.privileges import host_devices
+from swarmnet.core.orchestrator.privileges import device_warnings
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.orchestrator.rule_warnings import service_warnings
@@ -89,11 +89,7 @@ def _engine_warnings(transaction: Transaction, spec: types.ServiceSpec) -> Itera
 
 
 def _sandbox_warnings(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:
-    for source in host_devices(spec):
-        yield (
-            f"the tasks of service {spec.name} cannot open a device through the mount of {source}: "
-            "they have only null, zero, full, random, urandom and their own terminals"
-        )
+    yield from (f"service {spec.name}: {each}" for each in device_warnings(spec))
     if spec.no_new_privileges and not is_enabled(transaction, Feature.NO_NEW_PRIVILEGES):
         yield (
             f"workers before release 0.8.0 ignore no-new-privileges in service {spec.name}, because it adds "

@@ -160,8 +160,11 @@ def test_variable_precedes_the_file_for_its_own_registries(
     fake.answers["CreateService"] = [control.CreateServiceResponse(id="s")]
     file.write_text(json.dumps({"auths": {REGISTRY: OTHER, HUB: {"identitytoken": "battery"}}}))
     monkeypatch.setenv("DOCKER_AUTH_CONFIG", json.dumps({"auths": {REGISTRY: ENTRY}}))
-    for image in (IMAGE, "nginx"):
-        assert host.swarmnet("service", "create", "-d", "--with-registry-auth", image).err == ""
+    shadowed, other = (
+        host.swarmnet("service", "create", "-d", "--with-registry-auth", e) for e in (IMAGE, "nginx")
+    )
+    assert f"from DOCKER_AUTH_CONFIG, not those in {file}" in shadowed.err
+    assert other.err == ""
     assert [each.registry_auth for each in fake.requests["CreateService"]] == [AUTH, TOKEN]
 
 

@@ -99,7 +99,10 @@ def test_no_new_privileges_is_honoured(options: str, added: str, is_stored: bool
     stack = read_stack([yaml.safe_load(text)], CONTEXT)
     (request,) = Plan("st", stack).services({})
     assert service_request(request).spec.no_new_privileges is is_stored
-    assert ignored_key_warnings(stack) == ["Ignoring unsupported options: security_opt"] * is_warned_of
+    warning = (
+        "security_opt 'label:disable' of service web" if is_stored else "unsupported options: security_opt"
+    )
+    assert ignored_key_warnings(stack) == [f"Ignoring {warning}"] * is_warned_of
 
 
 def test_external_objects_are_not_created() -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import socket
 import ssl
 import subprocess
@@ -288,12 +289,14 @@ def test_answer_without_tls_may_be_the_proxys(proxy: MockProxy, monkeypatch: pyt
 def test_fallback_to_http_does_not_hide_a_dead_proxy(direct: Registry, dead: str) -> None:
     assert Repository(IMAGE, {}, ONCE).digest() == direct.digest
     direct.fault = lambda request: request.connection.shutdown(socket.SHUT_RDWR)
-    assert failure().startswith(f"cannot reach the proxy {dead} (HTTPS_PROXY): Connection refused; without")
+    assert re.match(
+        rf"cannot reach the proxy {dead} \(HTTPS_PROXY\): Connection refused: .*; without", failure()
+    )
 
 
 async def test_create_names_a_dead_proxy(dead: str) -> None:
     expected = f"cannot be pulled: cannot reach the proxy {dead} (HTTPS_PROXY): Connection refused"
-    assert (await refusal_of_create(IMAGE)).endswith(expected)
+    assert f"{expected}: correct that variable or NO_PROXY for the daemon" in await refusal_of_create(IMAGE)
 
 
 async def test_lookup_that_times_out_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -312,7 +315,7 @@ async def test_expired_credentials_come_with_their_cure(registry: Registry, tmp_
     assert raised.value.message.endswith(RENEW)
     with_login, anonymous = await asyncio.gather(refusal_of_create(image, LOGIN), refusal_of_create(image))
     assert with_login.endswith(REPEAT)
-    assert "it needs --with-registry-auth" in anonymous
+    assert "a service gets from --with-registry-auth" in anonymous
     assert "docker login" not in anonymous
 
 

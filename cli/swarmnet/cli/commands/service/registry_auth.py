@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import shlex
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -39,7 +40,17 @@ class Logins:
         """
         registry = registry_of(image)
         auth = self._from_variable(registry)
-        return self._from_file(registry) if auth is None else auth
+        if auth is None:
+            return self._from_file(registry)
+        if self._has_other_login(registry, auth):
+            self._warn(f"using the credentials for {registry} from {_VARIABLE}, not those in {self.file}")
+        return auth
+
+    def _has_other_login(self, registry: str, used: RegistryAuth) -> bool:
+        with suppress(OSError, ValueError):  # the file is not needed
+            config = docker_config.parse(saved_text(self.file.read_bytes()))
+            return docker_config.stored_auth(config, registry) not in (None, used)
+        return False
 
     def _from_variable(self, registry: str) -> RegistryAuth | None:
         """Read the variable. Like docker, only warn of its faults: CI systems set it for their own use."""

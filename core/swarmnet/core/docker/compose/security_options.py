@@ -18,8 +18,8 @@ def forbids_new_privileges(service: Document) -> bool:
     return bool(settings) and not settings[-1]["off"]
 
 
-def has_ignored_entries(service: Document) -> bool:
-    return not all(map(_NO_NEW_PRIVILEGES.fullmatch, _entries(service)))
+def ignored_entries(service: Document) -> list[str]:
+    return [each for each in _entries(service) if not _NO_NEW_PRIVILEGES.fullmatch(each)]
 
 
 def _entries(service: Document) -> list[str]:

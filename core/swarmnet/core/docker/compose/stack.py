@@ -10,7 +10,7 @@ from swarmnet.core.docker.compose.context import Location, StackContext
 from swarmnet.core.docker.compose.interpolation import escape_dollars
 from swarmnet.core.docker.compose.merging import lacks_file, merge_definition, merge_service
 from swarmnet.core.docker.compose.schema import DEPRECATED, IGNORED, read_definition, read_file
-from swarmnet.core.docker.compose.security_options import has_ignored_entries
+from swarmnet.core.docker.compose.security_options import forbids_new_privileges, ignored_entries
 from swarmnet.core.docker.compose.specs import networks_of
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument
@@ -100,9 +100,11 @@ def _read_object(kind: str, values: list[Any], at: Location, *, optional: bool) 
 def ignored_key_warnings(stack: Stack) -> list[str]:
     """Return the docker CLI's warnings about the unsupported and deprecated keys that the stack uses."""
     used = {key for service in stack.services.values() for key in service}
-    if not any(map(has_ignored_entries, stack.services.values())):
-        used.discard("security_opt")
     lines = list(_external_name_warnings(stack))
+    ignored = [(name, entry) for name, each in stack.services.items() for entry in ignored_entries(each)]
+    if not ignored or any(map(forbids_new_privileges, stack.services.values())):
+        used.discard("security_opt")  # docker's warning would deny the entries that count
+        lines += (f"Ignoring security_opt {entry!r} of service {name}" for name, entry in ignored)
     if found := sorted(used & set(IGNORED)):
         lines.append(f"Ignoring unsupported options: {', '.join(found)}")
     if old := [f"{key}: {why}" for key, why in DEPRECATED.items() if key in used]:

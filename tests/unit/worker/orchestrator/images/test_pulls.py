@@ -117,7 +117,7 @@ async def test_private_registry_needs_its_ca_and_a_password(
         with pytest.raises(FailedPrecondition, match=f"not trusted .* /etc/docker/certs.d/{address}/ca.crt"):
             await store.prepare(image, "task", login)
         trust(address, tls, tmp_path, monkeypatch)
-        with pytest.raises(ValueError, match="it needs --with-registry-auth"):
+        with pytest.raises(ValueError, match="a service gets from --with-registry-auth"):
             Repository(image, {}, _PULL).manifest("1")
         with pytest.raises(ValueError, match="the credentials are wrong"):
             Repository(image, {**LOGIN, "password": "wrong"}, _PULL).manifest("1")

@@ -122,6 +122,12 @@ async def test_bind_mount_of_a_standard_device_gives_the_tasks_own(bench: Bench)
     assert bench.log() == "4\n"
 
 
+@pytest.mark.parametrize("source", ["/dev/stdout", "//dev/stderr", "/dev/fd/1", "/proc/self/fd/2"])
+async def test_bind_mount_of_the_workers_own_output_is_rejected(bench: Bench, source: str) -> None:
+    bench.start("true", mounts=[types.Mount(type=types.MOUNT_TYPE_BIND, source=source, target="/run/log")])
+    assert "a file of the worker" in (await bench.reached(types.TASK_STATE_REJECTED)).message
+
+
 async def test_task_starts_although_a_mount_covers_its_devices(bench: Bench) -> None:
     mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source="/dev", target="/dev")]
     bench.start("sh", "-c", "test /proc/self/fd/0 -ef /dev/null || wc -c", mounts=mounts)

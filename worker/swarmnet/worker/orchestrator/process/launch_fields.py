@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -49,6 +50,7 @@ _SHELL: Final = ("/bin/sh", "-c")
 _EITHER_SHELL: Final = '/bin/sh -c "$0" || exec "$@" "$0"'
 _SIGNAL_SHARES: Final = 4
 _PR_CAPBSET_READ: Final = 23
+_WORKERS_OWN_FILES: Final = re.compile(r"/+(dev/std(out|err)|(dev|proc/self|proc/thread-self)/fd/\d+)")
 _ADDRESS: Final = "addr="
 _FOLLOWING_PROPAGATIONS: Final = ("rslave", "rshared")
 """Both modes show the host's later mounts to the task. They are equivalent because a task cannot mount."""
@@ -161,6 +163,11 @@ def _mount(mount: types.Mount, hidden: Sequence[Path], volumes: Volumes) -> Iter
 
 def _bind(mount: types.Mount, target: str, hidden: Sequence[Path], options: str = "") -> Iterator[str]:
     """Yield an encoded recursive bind mount, then tmpfs mounts that mask the `hidden` directories in it."""
+    if _WORKERS_OWN_FILES.fullmatch(os.path.normpath(mount.source)):
+        raise FailedPrecondition(
+            f"cannot mount {mount.source}: on the host, it leads to a file of the worker, not of the task",
+            hint="Let the task write to its own /dev/stdout, directly or through a symbolic link.",
+        )
     source = Path(mount.source).resolve()
     if not source.exists():
         raise private.missing_source_error(mount.source)
