@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Iterator
@@ -124,7 +125,9 @@ class Executors:
     async def observe(self, service: Service) -> tuple[Facts, Facts]:
         """Return the facts of a process task and of a container."""
         self.provide_image(service)
-        return await self.process.observe(service), await self.docker.observe(service)
+        facts = await self.process.observe(service), await self.docker.observe(service)
+        await asyncio.to_thread(shutil.rmtree, self._store / service.image)  # the engine's share their layers
+        return facts
 
 
 @asynccontextmanager
