@@ -31,6 +31,8 @@ _LEFTOVER: Final = re.compile(
 
 The isolation table belongs to the egress bridge and stays, with its early exit for ESP.
 """
+_LINK_LOCAL: Final = re.compile(r"fe80::[0-9a-f:]+")
+"""A random address, in which a group such as 8089 is no port."""
 _EXPIRING: Final = re.compile(r"ct count over|limit rate .* timeout")
 """A quota's counters, which packets create and the kernel removes."""
 _CLEAN_UP_S: Final = 20
@@ -114,7 +116,7 @@ def nothing_is_left(evidence: Evidence) -> Iterator[str]:
 
     def leftovers() -> list[str]:
         lines = ((e, line) for e in swarm.model.setup.workers for line in dump(swarm, e).splitlines())
-        found = ((host, line) for host, line in lines if _LEFTOVER.search(line))
+        found = ((host, line) for host, line in lines if _LEFTOVER.search(_LINK_LOCAL.sub("", line)))
         return [f"{host}: {line.strip()[:200]}" for host, line in found if not _EXPIRING.search(line)]
 
     yield from evidence.lasting(leftovers, _CLEAN_UP_S)
