@@ -84,7 +84,10 @@ def command(lab, line):
 
 def process_state(lab, name):
     stat = Path(f"{lab.root()}/proc/{(lab.folder / 'pids' / name).read_text().strip()}/stat")
-    return stat.read_text().rpartition(")")[2].split()[0] if stat.exists() else "Z"
+    try:
+        return stat.read_text().rpartition(")")[2].split()[0]
+    except (FileNotFoundError, ProcessLookupError):  # it has been reaped
+        return "Z"
 
 
 def test_with_worker_joins_a_worker_on_the_managers_host(swarm):

@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 import pytest
 from tests.e2e import derive_esp_keys, forensics
+from tests.e2e import test_log_shipping as shipping
 from tests.e2e import test_saved_state as with_esp
 from tests.e2e.cni import Box, configure, plugin, sh
 from tests.e2e.labs import PatientSwarm, run_cli_on
@@ -42,6 +43,7 @@ def test_each_row_has_a_check_that_runs_on_every_change():
         "Key-encryption key": [test_only_the_unlock_key_opens_the_state],
         "Node identity": [test_nodes_are_accepted_under_their_ids],
         "Tasks": [test_tasks_are_adopted_with_their_results],
+        "Tasks' logs": [shipping.test_each_line_arrives_once_through_rotation_and_restarts],
         "Tasks' restart counts, secrets and configs": [
             test_task_restarts_with_its_secret_and_the_managers_get_its_count
         ],

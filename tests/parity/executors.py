@@ -34,6 +34,7 @@ from swarmnet.worker.orchestrator.supervisor import Supervisor
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
 _POLL_S = 0.05
+_RESERVED_SIGNALS = 0b11 << 31
 
 
 class Side:
@@ -125,9 +126,9 @@ class Executors:
     async def observe(self, service: Service) -> tuple[Facts, Facts]:
         """Return the facts of a process task and of a container."""
         self.provide_image(service)
-        facts = await self.process.observe(service), await self.docker.observe(service)
+        ours, dockers = await self.process.observe(service), await self.docker.observe(service)
         await asyncio.to_thread(shutil.rmtree, self._store / service.image)  # the engine's share their layers
-        return facts
+        return ours, _without_reserved_signals(dockers)
 
 
 @asynccontextmanager
@@ -141,6 +142,12 @@ async def both(engine: Engine, folder: Path) -> AsyncIterator[Executors]:
         for side in (executors.process, executors.docker):
             await side.supervisor.forget_all()
             await side.supervisor.close()
+
+
+def _without_reserved_signals(facts: Facts) -> Facts:
+    """Clear signals 32 and 33. Under `make` they are ignored, and the engine passes that on to containers."""
+    ignored = {name: int(mask, 16) for name, mask in facts.items() if "SigIgn" in name}
+    return facts | {name: f"{mask & ~_RESERVED_SIGNALS:016x}" for name, mask in ignored.items()}
 
 
 def _task(task_id: str, service: Service, namespace: Path) -> TaskSpec:

@@ -14,10 +14,12 @@ from tests.explore.model.state import UNABLE_HOST
 
 def tasks_are_confined(evidence: Evidence) -> Iterator[str]:
     """A task has no capability of its hardening and no device of its host, and a cgroup for its memory."""
-    setup, processes = evidence.round.model.setup, server_processes()
+    model, processes = evidence.round.model, server_processes()
+    setup = model.setup
     if setup.previous:  # its tasks keep their sandboxes
         return
-    for task in (each for each in evidence.round.after.endpoints if each.id in processes):
+    tasks = (each for each in evidence.round.after.endpoints if each.owner in model.services)
+    for task in (each for each in tasks if each.id in processes):
         process = processes[task.id]
         with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
             if "CapEff:\t0000000000000000" not in (process / "status").read_text():
