@@ -128,7 +128,7 @@ class Executors:
         self.provide_image(service)
         ours, dockers = await self.process.observe(service), await self.docker.observe(service)
         await asyncio.to_thread(shutil.rmtree, self._store / service.image)  # the engine's share their layers
-        return ours, _without_reserved_signals(dockers)
+        return _without_inherited_signals(ours), _without_inherited_signals(dockers)
 
 
 @asynccontextmanager
@@ -144,10 +144,12 @@ async def both(engine: Engine, folder: Path) -> AsyncIterator[Executors]:
             await side.supervisor.close()
 
 
-def _without_reserved_signals(facts: Facts) -> Facts:
-    """Clear signals 32 and 33. Under `make` they are ignored, and the engine passes that on to containers."""
+def _without_inherited_signals(facts: Facts) -> Facts:
+    """Clear glibc's reserved signals if this process ignores them, as under `make`."""
+    own = Path("/proc/self/status").read_text().partition("SigIgn:")[2].split()[0]
+    inherited = int(own, 16) & _RESERVED_SIGNALS
     ignored = {name: int(mask, 16) for name, mask in facts.items() if "SigIgn" in name}
-    return facts | {name: f"{mask & ~_RESERVED_SIGNALS:016x}" for name, mask in ignored.items()}
+    return facts | {name: f"{mask & ~inherited:016x}" for name, mask in ignored.items()}
 
 
 def _task(task_id: str, service: Service, namespace: Path) -> TaskSpec:
