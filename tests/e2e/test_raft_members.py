@@ -163,6 +163,7 @@ async def test_removed_manager_is_refused(tmp_path: Path) -> None:
         async with gone.channel(leader.member) as channel:
             await raft_pb2_grpc.RaftStub(channel).Leave(raft_pb2.RaftLeaveRequest(node_id=gone.node_id))
         assert set(leader.node.members) == {each.node_id for each in group.managers if each is not gone}
+        await gone.stop()  # its own next connection would replace the one below, which has its identity
         assert await last_welcome(gone, leader) == raft_pb2.RaftWelcome(refused=True)
         with pytest.raises(NotFound):
             await leader.node.remove_member(gone.node_id)
