@@ -167,23 +167,61 @@ async def test_a_named_volume_outlives_its_task(bench: Bench) -> None:
     bench.start("touch", "/data/x", service_spec=types.ServiceSpec(mounts=[mount]))
     await bench.reached(types.TASK_STATE_COMPLETE)
     with pytest.raises(FailedPrecondition, match="volume is in use"):
-        await bench.backend.volumes.remove_volume("data")
+        await bench.backend.volumes.remove_volume("data", with_foreign=False)
     bench.containers.forget(TASK)
     await bench.until(lambda: TASK not in bench.containers.statuses())
-    (volume,) = await bench.backend.volumes.volumes()
+    (volume,) = await bench.backend.volumes.volumes(with_foreign=False)
     assert (volume.name, volume.driver, dict(volume.labels)) == ("data", "local", {"team": "shop"})
     assert "x" in await asyncio.to_thread(os.listdir, volume.mountpoint)
-    assert await bench.backend.volumes.remove_volume("data")
-    assert await bench.backend.volumes.volumes() == []
+    assert await bench.backend.volumes.remove_volume("data", with_foreign=False)
+    assert await bench.backend.volumes.volumes(with_foreign=False) == []
 
 
 async def test_volumes_of_other_programs_are_reported_if_they_are_named_and_on_disk(bench: Bench) -> None:
-    before = await bench.backend.volumes.local_names()
+    before = await bench.backend.volumes.copies()
     kinds = ["by-hand"], [], ["--opt=type=tmpfs", "--opt=device=tmpfs", "in-memory"]
     made = [bench.engine.docker("volume", "create", *each).strip() for each in kinds]
-    after = await bench.backend.volumes.local_names()
-    bench.engine.docker("volume", "rm", *made)
-    assert set(after) - set(before) == {"by-hand"}
+    after = await bench.backend.volumes.copies()
+    assert not await bench.backend.volumes.remove_volume("by-hand", with_foreign=False)
+    assert await bench.backend.volumes.remove_volume("by-hand", with_foreign=True)
+    bench.engine.docker("volume", "rm", *made[1:])
+    assert [(each.name, each.foreign) for each in after if each not in before] == [("by-hand", True)]
+
+
+async def test_stateful_task_waits_for_a_container_that_writes_to_its_volume(bench: Bench) -> None:
+    volumes, changed = bench.backend.volumes, asyncio.Event()
+
+    async def writer_is(name: str) -> None:
+        while (await volumes.writers()).get("rows", [""]) != [name]:
+            await changed.wait()
+            changed.clear()
+
+    watching = asyncio.create_task(volumes.watch(changed.set))
+    await changed.wait()
+    for name, mode in ("reader", "ro"), ("old", "rw"):
+        options = (
+            "-d",
+            f"--name={name}",
+            "--network=none",
+            "--stop-signal=KILL",
+            f"--volume=rows:/data:{mode}",
+        )
+        bench.engine.docker("run", *options, IMAGE, "sleep", "999")
+    await writer_is("old")
+    assert [each.container for each in await volumes.copies() if each.name == "rows"] == ["old"]
+    mounts = [{"source": "rows", "target": "/data"}]
+    bench.start("sleep", "999", service_spec=types.ServiceSpec(stateful=True, mounts=mounts), grace_s=0)
+    await until_notified(bench.changes, lambda: "container old" in bench.containers.statuses()[TASK].message)
+    stopping = asyncio.create_task(asyncio.to_thread(bench.engine.docker, "stop", "old"))
+    await writer_is("")
+    await stopping
+    await until_notified(
+        bench.changes, lambda: bench.containers.statuses()[TASK].state == types.TASK_STATE_RUNNING
+    )
+    watching.cancel()
+    await bench.containers.forget_all()
+    bench.engine.docker("rm", "--force", "reader", "old")
+    bench.engine.docker("volume", "rm", "rows")
 
 
 async def test_engines_definition_of_a_volume_decides_whether_it_is_shared(bench: Bench) -> None:

@@ -85,4 +85,4 @@ async def test_container_gets_tty_oom_score_log_driver_and_volume_options(bench:
     assert [each.data for each in await Reader(bench).read()] == [b"terminal", b"321", b"1"]
     bench.containers.forget(TASK)
     await bench.until(lambda: TASK not in bench.containers.statuses())
-    assert await bench.backend.volumes.remove_volume("kept-in-memory")
+    assert await bench.backend.volumes.remove_volume("kept-in-memory", with_foreign=False)

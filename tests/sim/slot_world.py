@@ -32,6 +32,7 @@ class Host:
     processes: dict[str, types.Task] = field(default_factory=dict)
     results: dict[str, TaskStatus] = field(default_factory=dict)
     volumes: list[types.VolumeCopy] = field(default_factory=list)
+    out_of_reach: list[types.VolumeCopy] = field(default_factory=list)
     records: types.VolumeReport = field(default_factory=types.VolumeReport)
     shared: set[str] = field(default_factory=set)
     """The sources of the mounts that are on shared storage here."""
@@ -129,19 +130,30 @@ class World:
         self.statuses.offer(node.meta.id, reports)
         self.report_volumes(name)
 
+    @staticmethod
+    def _keep_engines_view(host, scanned):
+        listed = {records.key_of(each): each for each in host.volumes}
+        for record in scanned.copies:
+            before = listed.get(records.key_of(record), record)
+            record.foreign, record.container = before.foreign and not record.users, before.container
+        scanned.out_of_reach.extend(host.out_of_reach)
+
     def report_volumes(self, name):
         host, node = self.hosts[name], copy_of(self.node(name))
         tasks = [copy_of(each) for each in host.processes.values() if each.spec.mounts]
         for task in tasks:
             fill_task(self.state, task)
             update_rules(self.state, task)
-        created = {records.Key(volume, False) for task in tasks for volume in local_volumes(task.spec)}
+        has_engine = "docker" in node.capabilities.executors
+        started = [records.Started(e, has_engine and e.spec.image != "host", host.examine(e)) for e in tasks]
+        created = {records.Key(name, e.is_container) for e in started for name in local_volumes(e.task.spec)}
         found = created.union(map(records.key_of, host.volumes))
         known = types.VolumeReport(
             copies=host.volumes, missing=host.records.missing, mounts=host.records.mounts
         )
-        scanned = records.updated(known, found, [records.Started(e, False, host.examine(e)) for e in tasks])
+        scanned = records.updated(known, found, started)
         running = filter(None, (records.running_slot(each, scanned) for each in tasks))
+        self._keep_engines_view(host, scanned)
         host.volumes, host.records = list(scanned.copies), records.with_running(scanned, running)
         if (report := records.report(host.records)) != node.capabilities.volumes:
             node.capabilities.volumes.CopyFrom(report)

@@ -36,6 +36,7 @@ VOLUMES: Final = Listing(
         "Labels": "LABELS",
         "LastUsedBy": "LAST USED BY",
         "LeftBehindBy": "LEFT BEHIND BY",
+        "Containers": "CONTAINERS",
     },
     shown=("Driver", "Name", "Node", "Tasks"),
     quiet="Name",
@@ -45,7 +46,7 @@ _FILTERS: Final[Mapping[str, Matcher[volumes_pb2.Volume]]] = {
     "node": lambda each, text: each.hostname == text or each.node_id.startswith(text),
     "label": lambda each, text: has_label(each.labels, text),
     "driver": lambda each, text: text == _driver(each),
-    "dangling": lambda each, text: (not each.tasks) is parse_boolean(text, "dangling"),
+    "dangling": lambda each, text: _is_dangling(each) is parse_boolean(text, "dangling"),
 }
 _node = click.option(
     "--node", default="", metavar="NODE", shell_complete=names.nodes, help="Only use the volume on this node."
@@ -54,6 +55,11 @@ _node = click.option(
 
 def _driver(volume: volumes_pb2.Volume) -> str:
     return volume.driver or "local"
+
+
+def _is_dangling(volume: volumes_pb2.Volume) -> bool:
+    """Scripts remove dangling volumes, so another program's never is one."""
+    return not (volume.tasks or volume.containers or volume.foreign)
 
 
 @click.group(cls=CommandGroup)
@@ -86,10 +92,11 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
             "Labels": labels_text(volume.labels),
             "LastUsedBy": ", ".join(volume.last_used_by),
             "LeftBehindBy": volume.left_behind_by,
+            "Containers": ", ".join(volume.containers),
         }
         for volume in filter(matches, answer.volumes)
     ]
-    extra = ["LeftBehindBy"] if any(row["LeftBehindBy"] for row in rows) else []
+    extra = [column for column in ("LeftBehindBy", "Containers") if any(row[column] for row in rows)]
     VOLUMES._replace(shown=(*VOLUMES.shown, *extra)).print(rows, format_=format_, quiet=quiet)
 
 
@@ -122,6 +129,8 @@ def inspect_one(session: Session, name: str, node: str = "") -> Mapping[str, Any
         "Tasks": list(volume.tasks),
         "LastUsedBy": list(volume.last_used_by),
         "LeftBehindBy": volume.left_behind_by,
+        "Containers": list(volume.containers),
+        "Foreign": volume.foreign,
     }
 
 
@@ -133,13 +142,18 @@ def inspect_one(session: Session, name: str, node: str = "") -> Mapping[str, Any
 def rm(session: Session, volumes: tuple[str, ...], node: str, force: bool) -> None:
     """Remove one or more volumes and their data.
 
+    A volume of Docker's that no service has used needs --node.
+
     \b
     Example:
       swarmnet volume rm --node w1 data
     """
 
     def remove(name: str) -> str:
-        session.manager.RemoveVolume(control_pb2.VolumeRequest(ref=name, node=worker_ref(session, node)))
+        request = control_pb2.VolumeRequest(
+            ref=name, node=worker_ref(session, node), removes_foreign=bool(node)
+        )
+        session.manager.RemoveVolume(request)
         return name
 
     act_on_each(volumes, remove, force=force)
@@ -155,13 +169,14 @@ def rm(session: Session, volumes: tuple[str, ...], node: str, force: bool) -> No
     shell_complete=names.nodes,
     help="The node with the current data.",
 )
-@click.option("--empty", is_flag=True, help="Start without the data, which is gone from that node.")
+@click.option("--empty", is_flag=True, help="Start without the data, which is gone or out of reach.")
 @click.pass_obj
 def choose(session: Session, name: str, slot: str, node: str, empty: bool) -> None:
-    """Choose the copy of a volume on which a waiting slot starts.
+    """Choose the copy of a volume on which a waiting or stopped slot starts.
 
     A stateful slot waits if several nodes have its volume and the swarm cannot tell which is current. The
     other copies are kept. It also waits if its volume is gone, until you accept an empty one with --empty.
+    For a slot that is scaled away, the choice applies when it next starts.
 
     \b
     Example:

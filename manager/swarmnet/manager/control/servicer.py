@@ -26,6 +26,7 @@ from swarmnet.manager.control.policy import PolicyHandlers
 from swarmnet.manager.control.raft import RaftHandlers
 from swarmnet.manager.control.secrets import SecretHandlers
 from swarmnet.manager.control.services import ServiceHandlers
+from swarmnet.manager.control.volume_choices import VolumeChoiceHandlers
 from swarmnet.manager.control.watch import WatchHandlers
 
 
@@ -46,6 +47,7 @@ class Control(
     ExecutionHandlers,
     UsageHandlers,
     VolumeHandlers,
+    VolumeChoiceHandlers,
     ImageHandlers,
     KeyHandlers,
     EncryptionHandlers,

@@ -2700,23 +2700,29 @@ Global___ListVolumesResponse: _TypeAlias = ListVolumesResponse  # noqa: Y015
 
 @_typing.final
 class VolumeRequest(_message.Message):
-    """`ref` is the volume's name; `node` is required if several nodes have it"""
+    """`ref` is the volume's name; `node` is required if several nodes have it. A foreign volume is meant only if
+    no other matches.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     REF_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
+    REMOVES_FOREIGN_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     node: _builtins.str
+    removes_foreign: _builtins.bool
+    """RemoveVolume refuses a foreign volume without this. Since 0.8.0"""
     def __init__(
         self,
         *,
         ref: _builtins.str = ...,
         node: _builtins.str = ...,
+        removes_foreign: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "ref", b"ref"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "ref", b"ref", "removes_foreign", b"removes_foreign"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

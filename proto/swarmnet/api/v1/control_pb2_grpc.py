@@ -915,7 +915,7 @@ class ControlServicer:
     def ChooseVolume(self, request, context):
         """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
         empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
-        that copy already. Since 0.7.0.
+        that copy already. Since 0.7.0. Since 0.8.0, it also chooses for the next task of a slot that is scaled away.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -261,7 +261,7 @@ class ControlStub:
     ChooseVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ChooseVolumeRequest, _control_pb2.ChooseVolumeResponse]
     """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
     empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
-    that copy already. Since 0.7.0.
+    that copy already. Since 0.7.0. Since 0.8.0, it also chooses for the next task of a slot that is scaled away.
     """
     ListImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]
     """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
@@ -582,7 +582,7 @@ class ControlAsyncStub(ControlStub):
     ChooseVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ChooseVolumeRequest, _control_pb2.ChooseVolumeResponse]  # type: ignore[assignment]
     """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
     empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
-    that copy already. Since 0.7.0.
+    that copy already. Since 0.7.0. Since 0.8.0, it also chooses for the next task of a slot that is scaled away.
     """
     ListImages: _aio.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]  # type: ignore[assignment]
     """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
@@ -1242,7 +1242,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_control_pb2.ChooseVolumeResponse, _abc.Awaitable[_control_pb2.ChooseVolumeResponse]]:
         """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
         empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
-        that copy already. Since 0.7.0.
+        that copy already. Since 0.7.0. Since 0.8.0, it also chooses for the next task of a slot that is scaled away.
         """
 
     @_abc_1.abstractmethod

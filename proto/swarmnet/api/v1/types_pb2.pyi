@@ -1398,6 +1398,7 @@ class VolumeReport(_message.Message):
     MISSING_FIELD_NUMBER: _builtins.int
     MOUNTS_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
+    OUT_OF_REACH_FIELD_NUMBER: _builtins.int
     omitted: _builtins.int
     """the number of `copies` and `running` slots that did not fit"""
     @_builtins.property
@@ -1418,6 +1419,10 @@ class VolumeReport(_message.Message):
     def running(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunningSlot]:
         """the stateful tasks that write to `mounts`. Since 0.8.0"""
 
+    @_builtins.property
+    def out_of_reach(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]:
+        """Instead of in `copies`: the plain volumes of a Docker engine in which this worker runs no tasks. Since 0.8.0"""
+
     def __init__(
         self,
         *,
@@ -1426,10 +1431,11 @@ class VolumeReport(_message.Message):
         missing: _abc.Iterable[Global___VolumeCopy] | None = ...,
         mounts: _abc.Iterable[Global___VolumeCopy] | None = ...,
         running: _abc.Iterable[Global___RunningSlot] | None = ...,
+        out_of_reach: _abc.Iterable[Global___VolumeCopy] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "missing", b"missing", "mounts", b"mounts", "omitted", b"omitted", "running", b"running"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "missing", b"missing", "mounts", b"mounts", "omitted", b"omitted", "out_of_reach", b"out_of_reach", "running", b"running"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1512,6 +1518,8 @@ class VolumeCopy(_message.Message):
     STORAGE_FIELD_NUMBER: _builtins.int
     MISSING_SINCE_FIELD_NUMBER: _builtins.int
     REFILLED_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
+    CONTAINER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     docker: _builtins.bool
     """it belongs to the node's Docker engine, not to process tasks"""
@@ -1523,6 +1531,10 @@ class VolumeCopy(_message.Message):
     """in VolumeReport.missing: the Unix time. Since 0.8.0"""
     refilled: _builtins.bool
     """it was missing, and has only newer files, maybe not all yet. Since 0.8.0"""
+    foreign: _builtins.bool
+    """another program created it, and no slot has written to it. Since 0.8.0"""
+    container: _builtins.str
+    """a running container that writes to it, and is no task. Since 0.8.0"""
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeUser]:
         """the slots that last wrote to it, without jobs; at most 16"""
@@ -1537,10 +1549,12 @@ class VolumeCopy(_message.Message):
         storage: Global___Storage.ValueType = ...,
         missing_since: _builtins.float = ...,
         refilled: _builtins.bool = ...,
+        foreign: _builtins.bool = ...,
+        container: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bound", b"bound", "docker", b"docker", "missing_since", b"missing_since", "name", b"name", "refilled", b"refilled", "storage", b"storage", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bound", b"bound", "container", b"container", "docker", b"docker", "foreign", b"foreign", "missing_since", b"missing_since", "name", b"name", "refilled", b"refilled", "storage", b"storage", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3482,6 +3496,7 @@ class Service(_message.Message):
     SENT_SPEC_FIELD_NUMBER: _builtins.int
     UPCOMING_ADDRESSES_FIELD_NUMBER: _builtins.int
     STACK_FILE_FIELD_NUMBER: _builtins.int
+    CHOSEN_COPIES_FIELD_NUMBER: _builtins.int
     spec_version: _builtins.int
     """incremented with each new task spec, including rollbacks"""
     @_builtins.property
@@ -3517,6 +3532,10 @@ class Service(_message.Message):
     def stack_file(self) -> Global___StackFile:
         """from the last request that had one. Since 0.7.0"""
 
+    @_builtins.property
+    def chosen_copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChosenCopy]:
+        """Since 0.8.0"""
+
     def __init__(
         self,
         *,
@@ -3530,14 +3549,43 @@ class Service(_message.Message):
         sent_spec: Global___ServiceSpec | None = ...,
         upcoming_addresses: _abc.Iterable[Global___FixedAddress] | None = ...,
         stack_file: Global___StackFile | None = ...,
+        chosen_copies: _abc.Iterable[Global___ChosenCopy] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "stack_file", b"stack_file", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "spec_version", b"spec_version", "stack_file", b"stack_file", "upcoming_addresses", b"upcoming_addresses", "update_status", b"update_status", "virtual_addresses", b"virtual_addresses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen_copies", b"chosen_copies", "meta", b"meta", "previous_spec", b"previous_spec", "run_at", b"run_at", "sent_spec", b"sent_spec", "spec", b"spec", "spec_version", b"spec_version", "stack_file", b"stack_file", "upcoming_addresses", b"upcoming_addresses", "update_status", b"update_status", "virtual_addresses", b"virtual_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Service: _TypeAlias = Service  # noqa: Y015
+
+@_typing.final
+class ChosenCopy(_message.Message):
+    """The node whose copy an operator chose for a slot that was scaled away."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLOT_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    AFTER_TASK_ID_FIELD_NUMBER: _builtins.int
+    slot: _builtins.int
+    node_id: _builtins.str
+    after_task_id: _builtins.str
+    """the slot's last task, if any; the choice ends with the next"""
+    def __init__(
+        self,
+        *,
+        slot: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        after_task_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_task_id", b"after_task_id", "node_id", b"node_id", "slot", b"slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChosenCopy: _TypeAlias = ChosenCopy  # noqa: Y015
 
 @_typing.final
 class Secret(_message.Message):

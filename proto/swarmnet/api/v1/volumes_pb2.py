@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmnet/api/v1/volumes.proto\x12\x0fswarmnet.api.v1\"!\n\x0fVolumesQuestion\x12\x0e\n\x06remove\x18\x01 \x01(\t\"7\n\x0bNodeVolumes\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.swarmnet.api.v1.Volume\"\x92\x02\n\x06Volume\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12\x10\n\x08\x65xecutor\x18\x04 \x01(\t\x12\x12\n\nmountpoint\x18\x05 \x01(\t\x12\r\n\x05tasks\x18\x06 \x03(\t\x12\x33\n\x06labels\x18Z \x03(\x0b\x32#.swarmnet.api.v1.Volume.LabelsEntry\x12\x0e\n\x06\x64river\x18[ \x01(\t\x12\x15\n\x0clast_used_by\x18\xb4\x01 \x03(\t\x12\x17\n\x0eleft_behind_by\x18\xb5\x01 \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dswarmnet/api/v1/volumes.proto\x12\x0fswarmnet.api.v1\"I\n\x0fVolumesQuestion\x12\x0e\n\x06remove\x18\x01 \x01(\t\x12\x14\n\x0cwith_foreign\x18\x02 \x01(\x08\x12\x10\n\x08\x65xecutor\x18\x03 \x01(\t\"7\n\x0bNodeVolumes\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.swarmnet.api.v1.Volume\"\xb9\x02\n\x06Volume\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x10\n\x08hostname\x18\x03 \x01(\t\x12\x10\n\x08\x65xecutor\x18\x04 \x01(\t\x12\x12\n\nmountpoint\x18\x05 \x01(\t\x12\r\n\x05tasks\x18\x06 \x03(\t\x12\x33\n\x06labels\x18Z \x03(\x0b\x32#.swarmnet.api.v1.Volume.LabelsEntry\x12\x0e\n\x06\x64river\x18[ \x01(\t\x12\x15\n\x0clast_used_by\x18\xb4\x01 \x03(\t\x12\x17\n\x0eleft_behind_by\x18\xb5\x01 \x01(\t\x12\x10\n\x07\x66oreign\x18\xbe\x01 \x01(\x08\x12\x13\n\ncontainers\x18\xbf\x01 \x03(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x17Z\x15swarmnet/api/v1;apiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,11 +35,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_VOLUME_LABELSENTRY']._loaded_options = None
   _globals['_VOLUME_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_VOLUMESQUESTION']._serialized_start=50
-  _globals['_VOLUMESQUESTION']._serialized_end=83
-  _globals['_NODEVOLUMES']._serialized_start=85
-  _globals['_NODEVOLUMES']._serialized_end=140
-  _globals['_VOLUME']._serialized_start=143
-  _globals['_VOLUME']._serialized_end=417
-  _globals['_VOLUME_LABELSENTRY']._serialized_start=372
-  _globals['_VOLUME_LABELSENTRY']._serialized_end=417
+  _globals['_VOLUMESQUESTION']._serialized_end=123
+  _globals['_NODEVOLUMES']._serialized_start=125
+  _globals['_NODEVOLUMES']._serialized_end=180
+  _globals['_VOLUME']._serialized_start=183
+  _globals['_VOLUME']._serialized_end=496
+  _globals['_VOLUME_LABELSENTRY']._serialized_start=451
+  _globals['_VOLUME_LABELSENTRY']._serialized_end=496
 # @@protoc_insertion_point(module_scope)

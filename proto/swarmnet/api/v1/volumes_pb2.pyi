@@ -29,15 +29,23 @@ class VolumesQuestion(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REMOVE_FIELD_NUMBER: _builtins.int
+    WITH_FOREIGN_FIELD_NUMBER: _builtins.int
+    EXECUTOR_FIELD_NUMBER: _builtins.int
     remove: _builtins.str
+    with_foreign: _builtins.bool
+    """include the volumes that other programs created. Since 0.8.0"""
+    executor: _builtins.str
+    """with `remove`: remove only this executor's volume. Since 0.8.0"""
     def __init__(
         self,
         *,
         remove: _builtins.str = ...,
+        with_foreign: _builtins.bool = ...,
+        executor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["remove", b"remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["executor", b"executor", "remove", b"remove", "with_foreign", b"with_foreign"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -97,6 +105,8 @@ class Volume(_message.Message):
     DRIVER_FIELD_NUMBER: _builtins.int
     LAST_USED_BY_FIELD_NUMBER: _builtins.int
     LEFT_BEHIND_BY_FIELD_NUMBER: _builtins.int
+    FOREIGN_FIELD_NUMBER: _builtins.int
+    CONTAINERS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     node_id: _builtins.str
     hostname: _builtins.str
@@ -109,6 +119,8 @@ class Volume(_message.Message):
     """empty = local; any other driver belongs to a Docker engine"""
     left_behind_by: _builtins.str
     """the slot that moved on to another copy, if this one is unused"""
+    foreign: _builtins.bool
+    """another program created it, and no slot has written to it. Since 0.8.0"""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """names of the tasks that mount it or are about to"""
@@ -120,6 +132,10 @@ class Volume(_message.Message):
     @_builtins.property
     def last_used_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the slots that last wrote to it, such as db.1. Since 0.7.0"""
+
+    @_builtins.property
+    def containers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the running containers that write to it, and are no tasks. Since 0.8.0"""
 
     def __init__(
         self,
@@ -134,10 +150,12 @@ class Volume(_message.Message):
         driver: _builtins.str = ...,
         last_used_by: _abc.Iterable[_builtins.str] | None = ...,
         left_behind_by: _builtins.str = ...,
+        foreign: _builtins.bool = ...,
+        containers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["driver", b"driver", "executor", b"executor", "hostname", b"hostname", "labels", b"labels", "last_used_by", b"last_used_by", "left_behind_by", b"left_behind_by", "mountpoint", b"mountpoint", "name", b"name", "node_id", b"node_id", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["containers", b"containers", "driver", b"driver", "executor", b"executor", "foreign", b"foreign", "hostname", b"hostname", "labels", b"labels", "last_used_by", b"last_used_by", "left_behind_by", b"left_behind_by", "mountpoint", b"mountpoint", "name", b"name", "node_id", b"node_id", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

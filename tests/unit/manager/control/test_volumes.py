@@ -22,6 +22,8 @@ class Nodes:
 
     def __init__(self) -> None:
         self.removed: list[tuple[str, str]] = []
+        self.foreign: list[Volume] = []
+        self.executor = ""
 
     async def ask(
         self, node_ids: Collection[str], question: dispatcher.Question
@@ -29,7 +31,8 @@ class Nodes:
         if (name := question.volumes.remove) == "old":
             return {id_: dispatcher.Answer(error="it is busy") for id_ in node_ids}
         self.removed += [(id_, name) for id_ in node_ids if name]
-        volumes = NodeVolumes(volumes=[Volume(name="data"), Volume(name="old")])
+        volumes = NodeVolumes(volumes=[Volume(name="data"), Volume(name="old"), *self.foreign])
+        self.executor = question.volumes.executor
         return {id_: dispatcher.Answer(volumes=volumes) for id_ in node_ids}
 
 
@@ -80,6 +83,21 @@ async def test_only_an_unused_unambiguous_volume_is_removed(api: Control, nodes:
     assert nodes.removed == []
     await remove(api, "data", "w2")
     assert nodes.removed == [("node-w2", "data")]
+
+
+async def test_foreign_volume_is_removed_only_on_request_and_hides_no_other(
+    api: Control, nodes: Nodes
+) -> None:
+    nodes.foreign = [Volume(name=name, executor="docker", foreign=True) for name in ("data", "its", "live")]
+    nodes.foreign[-1].containers.append("shop_db.1")
+    await api.RemoveVolume(control.VolumeRequest(ref="data", node="w2", removes_foreign=True), NO_CONTEXT)
+    assert nodes.executor != "docker"
+    with pytest.raises(FailedPrecondition, match="is Docker's, and no service has used it"):
+        await remove(api, "its", "w2")
+    with pytest.raises(InUse, match=r"in use by container shop_db\.1"):
+        await remove(api, "live", "w2")
+    await api.RemoveVolume(control.VolumeRequest(ref="its", node="w2", removes_foreign=True), NO_CONTEXT)
+    assert (nodes.removed, nodes.executor) == ([("node-w2", "data"), ("node-w2", "its")], "docker")
 
 
 def end(swarm: Store) -> None:

@@ -29,6 +29,8 @@ class Host:
         self.alive = {e.meta.id: Claim.of(f"{e.spec.name}.1", e.service_id, e.spec) for e in tasks}
         self._processes, self._engine, self._state, self._shared = processes, engine, state, shared
 
+    is_engine_out_of_reach = False
+
     def claims(self):
         return self.alive
 
@@ -41,17 +43,25 @@ class Host:
     def container_ids(self):
         return self.alive if self._engine else ()
 
-    async def volume_names(self, used, *, docker):
-        return self._engine if docker else self._processes or self.volumes.names(used)
+    async def process_volumes(self, used):
+        return self._processes or self.volumes.names(used)
+
+    async def engine_copies(self):
+        return self._engine and [
+            types.VolumeCopy(
+                name=name, docker=True, bound=name in self._shared, foreign=True, container="old"
+            )
+            for name in self._engine
+        ]
+
+    async def watch_engine_volumes(self, changed):
+        pass
 
     async def manage_volumes(self, question):
         (self.volumes.folder / question.remove).rmdir()
 
     async def examine(self, _task_id, mount):
         return Verdict(types.STORAGE_SHARED if mount.source in self._shared else types.STORAGE_OWN)
-
-    async def bound_engine_volumes(self):
-        return self._shared
 
     async def examine_engine_volume(self, name):
         return Verdict(types.STORAGE_SHARED)

@@ -59,8 +59,7 @@ class VolumeWatch:
         """What each started task's mounts have turned out to be so far, by their index."""
         self._unused: dict[records.Key, Storage] = {}
         """The same for the engine's bound volumes. A shared one is no copy to choose from."""
-        self._in_engine: set[records.Key] = set()
-        self._examinations = Jobs()
+        self._jobs = Jobs()
         self._seen: object = None
         self._due = asyncio.Event()
         self._scanning = asyncio.Lock()
@@ -99,12 +98,13 @@ class VolumeWatch:
         """Answer a manager's query. The report of a removal precedes the answer."""
         answer = await self._executors.manage_volumes(question)
         if question.remove:
-            await self._scan(removed=question.remove)
+            await self._scan(removed=question)
         return answer
 
     async def run(self) -> None:
         try:
             self._keep(self._records)
+            self._jobs.start(self._executors.watch_engine_volumes(self._due.set))
             while True:
                 self._due.clear()
                 await self._scan()
@@ -113,37 +113,52 @@ class VolumeWatch:
                     async with asyncio.timeout(_SCAN_S):
                         await self._due.wait()
         finally:
-            await self._examinations.cancel()
+            await self._jobs.cancel()
             await self._writer.close()
 
-    async def _scan(self, removed: str = "") -> None:
+    async def _scan(self, removed: VolumesQuestion | None = None) -> None:
         async with self._scanning:
             started, self._unscanned = list((self._unscanned | self._started()).values()), {}
             known = types.VolumeReport(
-                copies=[each for each in self._records.copies if each.name != removed],
-                missing=[each for each in self._records.missing if each.name != removed],
+                copies=[each for each in self._records.copies if not _is_removed(each, removed)],
+                missing=[each for each in self._records.missing if not _is_removed(each, removed)],
                 mounts=self._records.mounts,
             )
-            found = await self._list(known, started)
+            in_engine, out_of_reach = await self._list_engine(known)
+            found = await self._list_processes(known, started) | in_engine.keys()
             found -= await self._review_returned(known, found, started)
-            if (in_engine := {key for key in found if key.docker}) != self._in_engine:
-                self._in_engine = in_engine
-                self._examinations.start(self._examine_engine_volumes())
             scanned = records.updated(known, found, started)
-            for record in (each for each in scanned.copies if not each.storage):
-                record.storage = self._unused.get(records.key_of(record), types.STORAGE_UNSPECIFIED)
+            scanned.out_of_reach.extend(out_of_reach)
+            for record in scanned.copies:
+                key = records.key_of(record)
+                record.storage = record.storage or self._unused.get(key, types.STORAGE_UNSPECIFIED)
+                if listed := in_engine.get(key):
+                    record.foreign, record.container = listed.foreign and not record.users, listed.container
             for record in scanned.missing:
                 record.missing_since = record.missing_since or time.time() - _CLOCK_TICK_S
             self._keep(scanned)
 
-    async def _list(self, known: types.VolumeReport, started: Iterable[records.Started]) -> set[records.Key]:
+    async def _list_processes(
+        self, known: types.VolumeReport, started: Iterable[records.Started]
+    ) -> set[records.Key]:
         used = {each.name for each in known.copies}.union(*(local_volumes(e.task.spec) for e in started))
-        found = set[records.Key]()
-        for docker in False, True:
-            if (names := await self._executors.volume_names(used, docker=docker)) is None:
-                names = [each.name for each in known.copies if each.docker == docker]  # silence is no removal
-            found.update(records.Key(name, docker) for name in names)
-        return found
+        if (names := await self._executors.process_volumes(used)) is None:
+            names = [each.name for each in known.copies if not each.docker]  # silence is no removal
+        return {records.Key(name, docker=False) for name in names}
+
+    async def _list_engine(
+        self, known: types.VolumeReport
+    ) -> tuple[dict[records.Key, types.VolumeCopy], list[types.VolumeCopy]]:
+        """Return the engine's volumes that tasks can mount, and those that are out of their reach."""
+        listed = await self._executors.engine_copies()
+        if self._executors.is_engine_out_of_reach:
+            plain = self._records.out_of_reach if listed is None else (e for e in listed if not e.bound)
+            return {}, [types.VolumeCopy(name=e.name, docker=True, foreign=True) for e in plain]
+        if listed is None:
+            listed = [each for each in known.copies if each.docker]
+        else:
+            self._follow_bound({records.key_of(each) for each in listed if each.bound})
+        return {records.key_of(each): each for each in listed}, []
 
     async def _review_returned(
         self, known: types.VolumeReport, found: Collection[records.Key], started: Iterable[records.Started]
@@ -193,17 +208,20 @@ class VolumeWatch:
             if not self._executors.is_alive(task.meta.id):
                 return {}  # after a reboot, its mounts may no longer be what it used
             self._storage[task.meta.id] = found = dict[int, Storage]()
-            self._examinations.start(self._examine(task, found))
+            self._jobs.start(self._examine(task, found))
         return self._storage[task.meta.id]
 
-    async def _examine_engine_volumes(self) -> None:
-        keys = {records.Key(name, docker=True) for name in await self._executors.bound_engine_volumes()}
-        self._unused = {key: storage for key, storage in self._unused.items() if key in keys}
-        for key in sorted(keys - self._unused.keys()):
-            self._unused[key] = types.STORAGE_UNSPECIFIED  # a dead mount is asked only once
-            with suppress(OSError):
-                self._unused[key] = (await self._executors.storage.examine_engine_volume(key.name)).storage
-                self._due.set()
+    def _follow_bound(self, keys: set[records.Key]) -> None:
+        """Examine each of the engine's bound volumes once, even if its mount is dead."""
+        new = keys - self._unused.keys()
+        self._unused = {key: self._unused.get(key, types.STORAGE_UNSPECIFIED) for key in keys}
+        for key in sorted(new):
+            self._jobs.start(self._examine_engine_volume(key))
+
+    async def _examine_engine_volume(self, key: records.Key) -> None:
+        with suppress(OSError):
+            self._unused[key] = (await self._executors.storage.examine_engine_volume(key.name)).storage
+            self._due.set()
 
     async def _examine(self, task: types.Task, found: dict[int, Storage]) -> None:
         for index, mount in enumerate(task.spec.mounts):
@@ -211,6 +229,11 @@ class VolumeWatch:
                 with suppress(OSError):  # it then counts as it would for a worker that examines nothing
                     found[index] = (await self._executors.storage.examine(task.meta.id, mount)).storage
                     self._due.set()
+
+
+def _is_removed(record: types.VolumeCopy, removal: VolumesQuestion | None) -> bool:
+    executors = ("", "docker" if record.docker else "process")
+    return removal is not None and record.name == removal.remove and removal.executor in executors
 
 
 def _has_started(status: TaskStatus | None) -> bool:

@@ -197,7 +197,7 @@ async def test_hanging_engine_does_not_block_usage_and_volume_queries(
         monkeypatch.setattr(containers, "_TIMEOUT_S", 0.1)
         monkeypatch.setattr("swarmnet.worker.orchestrator.docker.volumes._TIMEOUT_S", 0.1)
         engine.hangs = True
-        assert (await backend.init_pid("t"), await backend.volumes.volumes()) == (0, [])
+        assert (await backend.init_pid("t"), await backend.volumes.volumes(with_foreign=False)) == (0, [])
     await client.close()
 
 

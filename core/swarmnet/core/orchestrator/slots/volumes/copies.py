@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -37,6 +37,8 @@ class Copy:
     writers: dict[SlotName, Writer] = field(default_factory=dict)
     former_node_ids: set[str] = field(default_factory=set)
     """The ids that its host had before it left the swarm and joined again."""
+    is_out_of_reach: bool = False
+    """True in a Docker engine that runs none of the node's tasks."""
 
     @property
     def recorded(self) -> dict[SlotName, bool]:
@@ -64,6 +66,11 @@ class Copy:
         return bool(self.missing) and not self.recorded
 
     @property
+    def is_foreign(self) -> bool:
+        """True if another program created it, and no slot has written to it or is about to."""
+        return bool(self.records) and all(record.foreign for record in self.records) and not self.writers
+
+    @property
     def is_refilled(self) -> bool:
         return any(record.refilled for record in self.records)
 
@@ -87,11 +94,21 @@ class Copy:
 
     def is_visible_to(self, spec: types.ServiceSpec) -> bool:
         """Report whether a task would run on the executor that has the data."""
+        own = [each for each in self.records if any(u.service == spec.name for u in each.users)]
+        stateful = [each for each in self.records if any(u.stateful for u in each.users)]
+        records = stateful or own or self.records
+        is_seen = any(each.bound or each.docker == self._runs_container(spec) for each in records)
+        return not self.is_out_of_reach and (is_seen or not records)
+
+    def container_beside(self, spec: types.ServiceSpec) -> str:
+        """Return a container that is no task, and that writes to the volume which a task would get."""
+        containers = (record.container for record in self.records if self._runs_container(spec))
+        return next(filter(None, containers), "")
+
+    def _runs_container(self, spec: types.ServiceSpec) -> bool:
         offered = self.node.capabilities
-        records = [each for each in self.records if any(u.stateful for u in each.users)] or self.records
-        has_engine = "docker" in offered.executors or any(each.docker for each in records)
-        is_container = has_engine and spec.image not in offered.images
-        return not records or any(each.bound or each.docker == is_container for each in records)
+        has_engine = "docker" in offered.executors or any(each.docker for each in self.records)
+        return has_engine and not self.is_out_of_reach and spec.image not in offered.images
 
 
 class Copies:
@@ -118,6 +135,21 @@ class Copies:
             return list(self.named(name_on(source, task, types.Node())).values())
         nodes = self._transaction.scan(types.Node)
         return list(filter(None, (self.named(name_on(source, task, e)).get(e.meta.id) for e in nodes)))
+
+    def out_of_reach(self, source: str, task: types.Task, node_ids: Iterable[str] | None) -> Iterator[Copy]:
+        """Yield the copies for a mount in engines that run no tasks: on these nodes, or with None on any."""
+        reported = self._homes.reports.out_of_reach
+        if node_ids is None:
+            anywhere = reported.of(name_on(source, task, types.Node()))
+            node_ids = self._transaction.ids(types.Node) if depends_on_node(source) else anywhere
+        for node in filter(None, (self._transaction.peek(types.Node, id_) for id_ in node_ids)):
+            name = name_on(source, task, node)
+            if (records := reported.on(name, node.meta.id)) and not has_left(node):
+                yield Copy(name, node, records, set(), (), is_out_of_reach=True)
+
+    def foreign(self, name: str) -> list[Copy]:
+        copies = filter(None, map(self.named(name).get, self._homes.reports.foreign.of(name)))
+        return [copy for copy in copies if copy.is_foreign]
 
     def of(self, task: types.Task) -> list[Copy]:
         """Return the copies of all local volumes of a task."""

@@ -90,6 +90,10 @@ class Homes:
         own = tuple(name for name in home.volumes if self.reports.holds_slots(name, home.node_id))
         return home._replace(volumes=own) if own else None
 
+    def last_task_id(self, task: types.Task) -> str:
+        """Return the id of the task that gave a slot its home, or ""."""
+        return next((home.task_id for home in self._known(task)), "")
+
     def own_part(self, task: types.Task) -> types.Task:
         """Return the task without the named volumes that its slot's worker has found to be shared."""
         node = self._node(next((home.node_id for home in self._known(task)), task.node_id))
@@ -220,8 +224,10 @@ class Homes:
             self._mark_rejected(homes[0].volumes, user)
 
     def _mark_rejected(self, names: Iterable[str], user: SlotName) -> None:
-        """Mark the copies that an operator did not choose for a slot, unless they are another slot's."""
+        """Mark the copies that an operator did not choose for a slot, unless they are others'."""
         for name, node_id in [(each, id_) for each in names for id_ in self.reports.copies.of(each)]:
+            if all(record.foreign for record in self.reports.copies.on(name, node_id)):
+                continue
             recorded = self._recorded(name, node_id)
             if not self._living_on(name, node_id) and all(each.slot == user.slot for each in recorded):
                 self._mark_left(node_id, [name], user, *recorded)

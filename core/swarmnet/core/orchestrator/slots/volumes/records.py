@@ -67,11 +67,23 @@ def updated(
                 mounts[location_of(use.mount)].append(use)
     before = {key_of(each): each for each in (*known.missing, *known.copies)}
     records = [_after(before.get(key), key, volumes[key]) for key in sorted({*before, *volumes, *found})]
+    for record in records:
+        _drop_departed_users(record, volumes)
     copies = [each for each in records if key_of(each) in found or _is_unlisted(each)]
     gone = before.keys() - set(map(key_of, copies))
     newest_first = {key_of(each): each for each in (*known.copies, *known.missing) if each.users}
     missing = _most_valuable(each for key, each in newest_first.items() if key in gone)
     return types.VolumeReport(copies=copies, missing=missing, mounts=_updated_mounts(known.mounts, mounts))
+
+
+def _drop_departed_users(record: types.VolumeCopy, uses: Mapping[Key, Sequence[_Use]]) -> None:
+    """Forget the services that have changed to the other executor's volume of this name."""
+    here, there = (
+        {use.writer.service for use in uses.get(Key(record.name, docker), ()) if use.writer}
+        for docker in (record.docker, not record.docker)
+    )
+    for user in [each for each in record.users if each.service in there - here]:
+        record.users.remove(user)
 
 
 def written_volumes(started: Iterable[Started]) -> set[Key]:
@@ -165,7 +177,11 @@ def running_slot(task: types.Task, records: types.VolumeReport) -> types.Running
 
 def with_running(records: types.VolumeReport, running: Iterable[types.RunningSlot]) -> types.VolumeReport:
     return types.VolumeReport(
-        copies=records.copies, missing=records.missing, mounts=records.mounts, running=running
+        copies=records.copies,
+        missing=records.missing,
+        mounts=records.mounts,
+        running=running,
+        out_of_reach=records.out_of_reach,
     )
 
 
@@ -178,8 +194,10 @@ def report(
     other_bytes -= _fill(result.missing, records.missing, other_bytes)
     _fill(result.mounts, sorted(records.mounts, key=lambda each: (_rank(each), each.name)), other_bytes)
     copies_bytes = min((room_bytes - result.ByteSize()) // 2, REPORT_BYTES)
-    _fill(result.copies, sorted(records.copies, key=_rank), copies_bytes)
-    result.omitted = len(records.copies) - len(result.copies) + len(records.running) - len(result.running)
+    copies_bytes -= _fill(result.copies, sorted(records.copies, key=_rank), copies_bytes)
+    _fill(result.out_of_reach, records.out_of_reach, copies_bytes)
+    known, sent = (len(e.copies) + len(e.running) + len(e.out_of_reach) for e in (records, result))
+    result.omitted = known - sent
     return result
 
 

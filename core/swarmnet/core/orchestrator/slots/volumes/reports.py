@@ -45,6 +45,9 @@ class Reports:
 
     def __init__(self) -> None:
         self.copies, self.missing, self.mounts = Records(), Records(), Records()
+        self.out_of_reach = Records()
+        self.foreign = Records()
+        """The foreign ones of `copies`."""
 
     def holds_slots(self, name: str, node_id: str) -> bool:
         """Report whether a volume is the node's own. Until it has said, the other nodes' word counts."""
@@ -66,6 +69,8 @@ class Reports:
         new = deepcopy(new)  # a submessage would keep its whole command in memory
         self.missing.replace(node_id, old.missing, new.missing)
         self.mounts.replace(node_id, old.mounts, new.mounts)
+        self.out_of_reach.replace(node_id, old.out_of_reach, new.out_of_reach)
+        self.foreign.replace(node_id, old.copies, (each for each in new.copies if each.foreign))
         removed = self.copies.replace(node_id, old.copies, new.copies)
         return set() if new.omitted else removed
 
@@ -78,7 +83,7 @@ def _is_telling(record: types.VolumeCopy) -> bool:
 def _is_valid(record: types.VolumeCopy) -> bool:
     """Report whether a worker's names are fit for messages and suggested commands."""
     try:
-        for name in record.name, *(each.service for each in record.users):
+        for name in record.name, *(each.service for each in record.users), *filter(None, [record.container]):
             check_name(name, "volume", longest=255)
     except InvalidArgument:
         return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job, is_single
 from swarmnet.core.orchestrator.slots.nodes import is_lost
-from swarmnet.core.orchestrator.slots.volumes import guests, unused
+from swarmnet.core.orchestrator.slots.volumes import foreign, guests, unused
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.names import volumes_on
 from swarmnet.core.orchestrator.slots.volumes.outcomes import (
@@ -29,7 +29,7 @@ def seeks_copies(spec: types.ServiceSpec) -> bool:
 
 def search(seeker: Seeker) -> Found | Fresh | Blocked:
     """Return where a pending task with local volumes finds its data, or why it must wait."""
-    result = _find(seeker) or unused.start_fresh(seeker)
+    result = _find(seeker) or _await_hidden(seeker) or unused.start_fresh(seeker)
     if not isinstance(result, Found) or not result.is_required:
         return result
     obstacles = [_obstacle(seeker, node) for node in result.nodes]
@@ -42,7 +42,7 @@ def _find(seeker: Seeker) -> Found | Fresh | Blocked | None:
     at_home = Found([seeker.home_node], spec.stateful) if seeker.home_node is not None else None
 
     # A global slot, or an operator's choice, leaves nothing to search for.
-    if (given := seeker.transaction.peek(types.Node, task.node_id or task.chosen_node_id)) is not None:
+    if (given := seeker.transaction.peek(types.Node, task.node_id or seeker.chosen_node_id)) is not None:
         return Found([given], is_required=True)
 
     # Ordinary replicas return to their own copies, and otherwise spread.
@@ -63,6 +63,11 @@ def _find(seeker: Seeker) -> Found | Fresh | Blocked | None:
         return at_home
 
     return unused.find_unused(seeker) or at_home or _join_for_reading(seeker)
+
+
+def _await_hidden(seeker: Seeker) -> Blocked | None:
+    hidden = foreign.hidden_from(seeker) if seeker.is_stateful_writer else []
+    return foreign.await_hidden(seeker, hidden) if hidden else None
 
 
 def _join(seeker: Seeker) -> Found | Fresh | Blocked | None:
@@ -109,7 +114,7 @@ def _find_after_recovery(seeker: Seeker, home: types.Node) -> Found | Blocked:
 
 def _obstacle(seeker: Seeker, node: types.Node) -> Blocked | None:
     """Return why the task must not start on the node that has its data, if there is a reason."""
-    checks = _gone_volume, _unfinished_restore, _twin, _other_executor
+    checks = _gone_volume, _unfinished_restore, _twin, _other_executor, _hidden_here, _container
     return next(filter(None, (check(seeker, node) for check in checks)), None)
 
 
@@ -129,7 +134,7 @@ def _gone_volume(seeker: Seeker, node: types.Node) -> Blocked | None:
 
 def _unfinished_restore(seeker: Seeker, node: types.Node) -> Blocked | None:
     """Keep a task that was waiting for its volume from starting on the first file that is copied back."""
-    was_waiting = reason_of(seeker.task) == types.TASK_REASON_VOLUME and not seeker.task.chosen_node_id
+    was_waiting = reason_of(seeker.task) == types.TASK_REASON_VOLUME and not seeker.chosen_node_id
     for copy in seeker.copies.on(seeker.task, node, written=True) if was_waiting else ():
         if copy.is_refilled and seeker.is_stateful_writer:
             return await_restore(seeker.slot, copy)
@@ -153,11 +158,31 @@ def _twin(seeker: Seeker, node: types.Node) -> Blocked | None:
 
 def _other_executor(seeker: Seeker, node: types.Node) -> Blocked | None:
     spec = seeker.task.spec
-    for copy in seeker.copies.on(seeker.task, node):
+    for copy in () if seeker.task.accepts_empty else seeker.copies.on(seeker.task, node):
         if any(copy.users.values()) and not copy.is_visible_to(spec):
+            if seeker.is_stateful_writer and volumes_on(seeker.task, node)[copy.name]:
+                return foreign.await_hidden(seeker, [copy])
             return Blocked(
                 f"volume {copy.name} on node {node.hostname} would be empty for image {spec.image}, because "
                 "containers and processes have separate volumes. Use an image that runs like that of "
                 f"{min(copy.users)}: `host` and loaded images are processes"
             )
+    return None
+
+
+def _hidden_here(seeker: Seeker, node: types.Node) -> Blocked | None:
+    """Keep a stateful slot from creating a volume beside one of that name which it cannot mount."""
+    if not seeker.is_stateful_writer or seeker.task.accepts_empty:
+        return None
+    reported = (copy for copy in seeker.copies.on(seeker.task, node) if copy.records)
+    usable = {copy.name for copy in reported if copy.is_visible_to(seeker.task.spec)}
+    known = usable.union(seeker.last_volumes(node))
+    here = [copy for copy in foreign.hidden_from(seeker, node) if copy.name not in known]
+    return foreign.await_hidden(seeker, here) if here else None
+
+
+def _container(seeker: Seeker, node: types.Node) -> Blocked | None:
+    for copy in seeker.copies.on(seeker.task, node, written=True) if seeker.is_stateful_writer else ():
+        if container := copy.container_beside(seeker.task.spec):
+            return foreign.await_container(copy, container)
     return None

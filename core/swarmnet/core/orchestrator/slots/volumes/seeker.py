@@ -50,6 +50,19 @@ class Seeker:
         rejoined = (copy.node for copy in self.copies.of(self.task) if node.meta.id in copy.former_node_ids)
         return next(rejoined, node)
 
+    @cached_property
+    def early_choice(self) -> str:
+        """The id of the node that was chosen while the slot was scaled away, until a task has used it."""
+        for choice in self.service.chosen_copies:
+            if (choice.slot, choice.after_task_id) == (self.task.slot, self.homes.last_task_id(self.task)):
+                copies = self.allowed(self.copies.of(self.task))
+                return choice.node_id if any(e.node.meta.id == choice.node_id for e in copies) else ""
+        return ""
+
+    @property
+    def chosen_node_id(self) -> str:
+        return self.task.chosen_node_id or self.early_choice
+
     def copies_of(self, sources: Iterable[str]) -> list[Copy]:
         return [copy for source in sorted(sources) for copy in self.copies.of_source(source, self.task)]
 

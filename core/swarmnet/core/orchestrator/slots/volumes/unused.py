@@ -10,6 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.slots.nodes import is_lost
+from swarmnet.core.orchestrator.slots.volumes import foreign
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
 from swarmnet.core.orchestrator.slots.volumes.names import depends_on_slot
@@ -42,11 +43,32 @@ def find_unused(seeker: Seeker) -> Found | Blocked | None:
         return await_reports(seeker.slot, expected, copies)
 
     best = _best_matches(seeker.slot, copies)
+
+    # Nothing records which of another program's copies it used last.
+    if not seeker.is_guest and (rivals := _foreign_rivals(seeker, best)):
+        return _await_foreign_choice(seeker, rivals)
+
+    # A stateful slot waits for a container to leave its data. Others are not drawn to it.
+    if not (seeker.spec.stateful or seeker.is_guest):
+        best = [copy for copy in best if not copy.container_beside(seeker.task.spec)]
     found = seeker.found(best, is_required=False)
 
     # A stateful slot does not guess between equally good nodes.
     is_ambiguous = found is not None and found.is_required and len(found.nodes) > 1
     return await_choice(seeker.slot, best) if is_ambiguous else found
+
+
+def _foreign_rivals(seeker: Seeker, best: list[Copy]) -> list[Copy]:
+    """Return the foreign copies if the best match is one, and several nodes have them."""
+    usable = [copy for copy in best if copy.is_foreign]
+    rivals = usable + [copy for copy in foreign.hidden_from(seeker) if copy.is_foreign] if usable else []
+    return rivals if len({copy.node.meta.id for copy in rivals}) > 1 else []
+
+
+def _await_foreign_choice(seeker: Seeker, rivals: list[Copy]) -> Blocked:
+    wait = await_choice(seeker.slot, rivals)
+    hidden = [copy for copy in rivals if not copy.is_visible_to(seeker.task.spec)]
+    return wait._replace(reason=f"{wait.reason}; {foreign.describe_hidden(hidden)}") if hidden else wait
 
 
 def unused_copies(seeker: Seeker) -> list[Copy]:
@@ -94,7 +116,7 @@ def _match(slot: SlotName, copy: Copy) -> _Match:
 def _is_free(seeker: Seeker, copy: Copy, source: str) -> bool:
     if seeker.slot in copy.users:
         return True
-    if _is_in_use(seeker, copy):
+    if _is_in_use(seeker, copy) or (copy.is_foreign and not copy.is_visible_to(seeker.task.spec)):
         return False
     # A name with the slot's number in it cannot be a sibling's.
     return depends_on_slot(source) or not _is_due_to_sibling(seeker, copy)
