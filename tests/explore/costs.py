@@ -9,7 +9,7 @@ _SECONDS: Final = {
     2: ("settle", "start", "boot", "files rm", "network rm", "service exclude", "shutdown", "stack redeploy"),
     4: ("disk avoided", "disk heal"),
     5: ("node rejoin", "own dns", "service break", "service stall", "task sicken"),
-    6: ("service crowd", "stack rename", "swarm unlock", "volume choose"),
+    6: ("service crowd", "stack rename", "swarm unlock", "volume choose", "volume namesake"),
     7: ("check", "root rotate", "node demote", "trial clients", "task fail"),
     10: ("connections drain", "connections inherit", "disk named", "node maintain"),
     12: ("first packet", "node drain", "service evict", "service roll", "block esp", "service forward"),

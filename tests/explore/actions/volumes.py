@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action, Dice, require_calm
 from tests.explore.actions.services import CrashTask, UpdateService, draw_replacement, mount, new_volume
-from tests.explore.model.state import SLOT, Copies, Model, require
+from tests.explore.model.state import ENGINE_HOST, SLOT, Copies, EngineState, Model, require
 from tests.explore.model.volumes import unused
 
 if TYPE_CHECKING:
@@ -105,3 +105,33 @@ class Crowd(Action):
         volumes.await_refusal(swarm, "stateful_tasks_have_no_twins", name, count, service.volume)
         swarm.command("service", "update", "-d", name, f"--replicas={count}")
         return {"twins refused": 1}
+
+
+class Namesake(Action):
+    """`volume namesake NAME` gives Docker the volumes of a stateful service's slots, and of its next one.
+
+    The slots that have data must restart on it. The next one must wait, because it cannot mount Docker's.
+    """
+
+    verb, weight, feature, needs_engine = "volume namesake", 2, "stateful", True
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        words = (
+            f"--network=name={dice.pick(model.networks)} --stateful {mount(f'{new_volume(model)}-{SLOT}')}"
+        )
+        name, lines = draw_replacement(dice, model, words)
+        yield from (*lines, f"{self.verb} {name}")
+
+    def expect(self, model: Model, name: str) -> None:
+        require_calm(model)
+        require(model.setup.engine and model.engine is EngineState.UP and not model.outdated)
+        require((service := model.services.get(name)) and service.is_pinned and service.has_volume_per_slot)
+        require(service.replicas == 1 and ENGINE_HOST in model.eligible(service))
+        CrashTask().expect(model, name, "0")
+        model.previous.pop(name, None)
+
+    def perform(self, swarm: Swarm, name: str) -> dict[str, int]:
+        from tests.explore.driver import volumes
+
+        volumes.meet_namesakes(swarm, name)
+        return {"volumes of Docker's judged": 1}

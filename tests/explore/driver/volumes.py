@@ -12,7 +12,7 @@ from tests.explore.driver.failure import require_none
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.visitor import tasks_of
 from tests.explore.model.slots import Copy
-from tests.explore.model.state import Service
+from tests.explore.model.state import ENGINE_HOST, Service
 
 
 class Row(NamedTuple):
@@ -96,6 +96,34 @@ def lose(swarm: Swarm, name: str, *, returns: bool) -> None:
     require_none(
         invariant, [f"{name} started empty, but `service ps` says: {out}"] * (not returns and not has_warned)
     )
+
+
+def meet_namesakes(swarm: Swarm, name: str) -> None:
+    """Create volumes in Docker that are named like those of a single replica and of a second one."""
+    (task,), invariant = swarm.settle().of(name), "dockers_volumes_are_known"
+    own, next_ = (swarm.model.services[name].volume_of(slot) for slot in "12")
+    for volume in own, next_:
+        swarm.docker.command("volume", "create", volume)
+
+    def unknown() -> list[str]:
+        output = swarm.attempt("volume", "choose", f"--node={ENGINE_HOST}", next_, f"{name}.2")
+        return [] if "separate volumes" in output.err else [f"the managers do not know {next_}: {output.err}"]
+
+    waits.until_none(swarm, invariant, unknown)
+    before = {each for each in swarm.journal.alive() if each.slot.service == name}
+    swarm.crash(task)
+
+    def stopped() -> list[str]:
+        alive = {each for each in swarm.journal.alive() if each.slot.service == name}
+        return [] if alive - before else [f"{name} has not started again on {own}"]
+
+    waits.until_none(swarm, invariant, stopped)
+    swarm.settle()
+    swarm.command("service", "update", "-d", name, "--replicas=2")
+    await_refusal(swarm, invariant, name, 1, next_, ENGINE_HOST, "--empty")
+    swarm.command("service", "update", "-d", name, "--replicas=1")
+    swarm.command("volume", "rm", f"--node={ENGINE_HOST}", next_)
+    swarm.docker.command("volume", "rm", own)
 
 
 @contextmanager
