@@ -105,7 +105,7 @@ def left_volumes(state: State, tasks: Iterable[types.Task]) -> list[control.Slot
 
 
 def slot_hint(state: State, task: types.Task) -> str:
-    """Return what a task waits for, which tables truncate, or else which data it has left behind."""
+    """Return what a task waits for, which tables truncate, or else which data it lacks or has left."""
     if task.unreachable:
         return task.message
     if task.stand_in == types.STAND_IN_EXTRA:
@@ -113,8 +113,14 @@ def slot_hint(state: State, task: types.Task) -> str:
     spec = (state.get(types.Service, task.service_id) or task).spec
     if _is_pending(task) and (spec.stateful or reason_of(task) == types.TASK_REASON_VOLUME):
         return task.message
-    if not task.HasField("left_behind") or not is_wanted(task):
-        return task.volume_warning if is_wanted(task) or is_job(spec) else ""
+    if not is_wanted(task):
+        return task.volume_warning if is_job(spec) else ""
+    return ". ".join(filter(None, (task.volume_warning, _left_hint(state, task, spec))))
+
+
+def _left_hint(state: State, task: types.Task, spec: types.ServiceSpec) -> str:
+    if not task.HasField("left_behind"):
+        return ""
     left = task.left_behind
     if (node := state.get(types.Node, left.node_id)) is None:
         return f"{describe_left_behind(left.names, left.node_id)}, which was removed"

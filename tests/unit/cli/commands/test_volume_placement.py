@@ -77,6 +77,17 @@ def test_replica_that_was_scaled_away_does_not_hide_a_left_copy(swarm):
     assert "that files.1 left behind" in swarm.create("other", WRITE)
 
 
+def test_copy_that_was_left_behind_does_not_hide_the_loss_of_the_current_one(swarm):
+    swarm.create("files", WRITE)
+    swarm.run("node update --availability=drain w1")
+    swarm.hosts["w2"].reboot()
+    swarm.hosts["w2"].lose_volumes()
+    swarm.wait(30)
+    shown = swarm.run("service ps files")
+    assert "because its copy is gone" in shown
+    assert "stayed behind on node w1" in shown
+
+
 def test_services_of_one_deploy_are_warned_that_they_may_not_share(swarm):
     assert "only if both run on one node" in swarm.deploy("app", "cron", labels={})
 
