@@ -124,8 +124,9 @@ def _unpack_debs(folder: Path, metapackage: str, more_options: Sequence[str]) ->
     """Unpack the image and the modules. The system's package lists may be stale, so fetch private ones."""
     for each in ("lists/partial", "cache/archives/partial"):
         (folder / each).mkdir(parents=True)
+    (folder / "status").touch()  # apt puts its locks beside this file
     settings = (
-        f"Dir::State::lists={folder}/lists", f"Dir::Cache={folder}/cache", "Dir::State::status=/dev/null",
+        f"Dir::State::lists={folder}/lists", f"Dir::Cache={folder}/cache", f"Dir::State::status={folder}/status",
         "Dir::Cache::pkgcache=pkgcache.bin", "APT::Sandbox::User=root", "Acquire::Languages=none",
     )  # fmt: skip
     options = ["-qq", *(f"-o{each}" for each in settings), *more_options]
