@@ -11,6 +11,7 @@ from tests.unit.manager.daemons import Fault, hosts
 from tests.waiting import until
 
 from swarmnet.api.v1 import local_pb2 as local
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, NotAManager, SwarmLocked, SwarmnetError
 from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.transitions.role_change import RoleChange, RoleChangeFile
@@ -131,3 +132,9 @@ async def test_leave_that_could_not_delete_everything_can_be_repeated(host):
     assert (host.state, bool(host.files())) == ("inactive", True)
     await host.leave()
     assert host.files() == {}
+
+
+async def test_node_has_reported_its_certificate_when_init_returns(host):
+    answer = await host.daemon.init(local.InitRequest())
+    node = host.daemon._swarm().store.state.get(types.Node, answer.node_id)
+    assert node.HasField("certificate_expires_at")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, TypeAlias
@@ -124,15 +125,17 @@ def task_source(session: Session, *, local: bool, announce: bool = True) -> Iter
 def _worker_without_manager(session: Session) -> NodeTasks | None:
     """Return the worker's tasks if it is in a swarm and no manager on this host is.
 
-    Raise Unavailable if the host's manager is stopped, or only a worker runs and this user is not root.
+    Raise Unavailable if the host's manager or only its worker is stopped, or if this user may not ask that.
     """
     manager, worker = (Endpoint(path=f"{session.run_dir}/{kind}.sock") for kind in ("manager", "worker"))
-    if (refusal := connect_error(worker)) is not None:
-        if isinstance(refusal, PermissionError) and isinstance(connect_error(manager), FileNotFoundError):
-            raise unreachable(str(worker), refusal, "worker")
-        return None
-    absence = connect_error(manager)
+    refusal, absence = connect_error(worker), connect_error(manager)
+    if isinstance(refusal, FileNotFoundError) and not os.path.exists(f"{session.run_dir}/worker.lock"):
+        return None  # no worker has run here since the boot
     if absence is None and Daemon("manager", manager).read_state() != "inactive":
+        return None
+    if refusal is not None:
+        if absence is None or isinstance(absence, FileNotFoundError):
+            raise unreachable(str(worker), refusal, "worker")
         return None
     try:
         own = NodeTasks(Daemon("worker", worker))

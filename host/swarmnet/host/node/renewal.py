@@ -83,7 +83,7 @@ class Renewal:
         self._reissue_error: SwarmnetError | None = None
         self._save_failed = False
         self._cluster_version: int | None = None
-        self._wake = asyncio.Event()
+        self._wake, self._has_tried = asyncio.Event(), asyncio.Event()
         self._lock = asyncio.Lock()
 
     def valid_identity(self) -> Identity:
@@ -144,13 +144,21 @@ class Renewal:
         """Wake the renewal loop, so that it contacts the managers soon."""
         self._wake.set()
 
+    async def wait_for_first_report(self) -> None:
+        """Give a new node time to report its certificate, which changes its version in the swarm's state."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._has_tried.wait(), CALL_S)
+
     async def run(self) -> None:
         """Run the renewal loop forever. Log failures and retry with exponential backoff."""
         pause_s, repeated = _RETRY_S[0], ""
         while True:
             before = self.identity.certificate_pem
             try:
-                await self.reconcile()
+                try:
+                    await self.reconcile()
+                finally:
+                    self._has_tried.set()
                 if self._left_s() > 0:
                     pause_s, repeated = _RETRY_S[0], ""
                     await self._until_due()

@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from heapq import nlargest
 from itertools import islice
 from typing import Final, TypeAlias
@@ -279,14 +280,15 @@ class Liveness:
             types.DEPARTURE_RESTART: f"not back {self._timeout.restart_limit_s:g} s after a restart",
             types.DEPARTURE_SHUTDOWN: "its host shut down",
         }
-        why = f"no heartbeat for {self._timeout.limit_s + finding_s:g} s"
         overdue = [each for each in due if each not in self._processing]
         for each in overdue:
             if not (
                 self._is_excused(each, silent[each], now) or self._is_restarting(each, silent[each], now)
             ):
                 departure = self._departures.get(each, types.DEPARTURE_NONE)
-                updates.all([each], types.NODE_STATE_DOWN, reasons.get(departure, why))
+                since = datetime.now(UTC) - timedelta(seconds=now - silent[each])
+                why = reasons.get(departure, f"no heartbeat since {since:%Y-%m-%d %H:%M:%S} UTC")
+                updates.all([each], types.NODE_STATE_DOWN, why)
         return now + _PROCESSING_RECHECK_S if due else next_at
 
     def _mark_excused(self, updates: _NodeUpdates, now: float) -> None:

@@ -80,3 +80,11 @@ def test_no_success_is_reported_if_no_node_responded(host: Host) -> None:
     result = host.swarmnet("connectivity", "test", "--service", "web")
     assert (result.status, "is reachable" in result.out) == (2, False)
     assert "w1 did not respond: it has no session" in result.err
+
+
+@pytest.mark.parametrize(("others", "status"), [([], 2), ([health.Reach(answered=True, whole=True)], 0)])
+def test_connectivity_test_fails_if_policies_deny_every_probe(host, others, status):
+    node = health.NodeReach(hostname="w1", reaches=[health.Reach(denied_by_policy=True), *others])
+    host.manager().answers["TestConnectivity"] = [control.TestConnectivityResponse(nodes=[node])]
+    result = host.swarmnet("connectivity", "test")
+    assert (result.status, "No path was tested" in result.out) == (status, bool(status))

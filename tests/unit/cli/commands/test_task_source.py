@@ -1,5 +1,7 @@
 """On a manager's host, a failed command never falls back to the worker's tasks."""
 
+from pathlib import Path
+
 import pytest
 from tests.unit.fake_swarm import FakeSwarm
 
@@ -30,3 +32,11 @@ def test_manager_that_cannot_serve_suggests_the_option(host, state, error, is_su
 def test_older_worker_is_named_as_the_cause(host):
     host.worker()
     assert "older than the CLI" in host.swarmnet("ps", "--local").err
+
+
+@pytest.mark.parametrize("has_idle_manager", [False, True])
+def test_stopped_worker_is_named_on_a_host_that_is_no_manager(host, has_idle_manager):
+    if has_idle_manager:
+        host.manager().answers["GetInfo"] = [LocalInfo(state="inactive")]
+    Path(host.run_dir, "worker.lock").touch()
+    assert "Is swarmnet-worker running?" in host.swarmnet("ps").err

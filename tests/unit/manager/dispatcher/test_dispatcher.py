@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import UTC, datetime, timedelta
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 
@@ -166,10 +167,11 @@ async def test_a_silent_node_is_down_after_three_heartbeats(bench: Bench) -> Non
         bench.service.acks.on_change = reported.set
         talking.acknowledge()
         await reported.wait()
-    bench.now += 2
+    bench.now, began = bench.now + 2, datetime.now(UTC)
     await bench.edit(types.Node, "node-w3", lambda n: n.labels.update(wake="loop"))
     await bench.until(lambda: bench.node(1).state == types.NODE_STATE_DOWN)
-    assert bench.node(1).message == "no heartbeat for 15 s"
+    since = datetime.strptime(bench.node(1).message + "+0000", "no heartbeat since %Y-%m-%d %H:%M:%S UTC%z")
+    assert began - timedelta(seconds=17) <= since <= datetime.now(UTC) - timedelta(seconds=16)
     assert bench.node(2).state == types.NODE_STATE_READY
     assert "marked down" in await fails(silent.ended(), Unavailable)
 

@@ -62,7 +62,8 @@ def test(
     """Test connectivity between tasks on all pairs of nodes, on the given networks or on all.
 
     Sends small packets, then an MTU-sized packet that may not be fragmented. The exit status is 2 if a size
-    is not answered, if there is packet loss, or if a running task lacks part of its networking.
+    is not answered, if there is packet loss, if a running task lacks part of its networking, or if policies
+    deny all probes.
 
     With --service, each node tests every hop that a client uses: the DNS name, the virtual IP, each task and
     the published port. Each failure is shown with a suggested fix.
@@ -96,10 +97,11 @@ def test(
     failed = sum(row["Verdict"] != _OK for row in rows)
     if not format_:
         tried = len({row["Network"] for row in rows})
-        echo(f"{len(rows) - failed} of {len(rows)} paths are working, on {pluralize(tried, 'network')}.")
+        summary = f"{len(rows) - failed} of {len(rows)} paths are working, on {pluralize(tried, 'network')}."
+        echo("No path was tested: policies deny all probes." if denied and not rows else summary)
         if denied:
             echo(f"To test {pluralize(denied, 'more path')}, give a service the rule SOURCE:icmp.")
-    if failed or unresponsive or answer.incomplete_tasks:
+    if failed or unresponsive or answer.incomplete_tasks or (denied and not rows):
         raise SystemExit(EXIT_DEGRADED)
 
 
