@@ -84,6 +84,7 @@ def _run_child(manager: Callable[[], None]) -> NoReturn:
 
 def _watch_stores(log_entries: int) -> list[Any]:
     """Lower the snapshot threshold, and return a list that collects each store that the manager creates."""
+    from swarmnet.host.system import stalls
     from swarmnet.manager import active, daemon, store  # noqa: F401 - preloads the daemon's imports
     from swarmnet.manager.raft import disk_watch, node
 
@@ -96,6 +97,7 @@ def _watch_stores(log_entries: int) -> list[Any]:
     vars(active)["Store"] = watched
     vars(node)["Tuning"] = partial(node.Tuning, log_entries=log_entries)
     vars(disk_watch)["CHECK_S"] = 0.1  # so that faults of a second or two suspend a manager
+    vars(stalls)["STALL_S"] = 1.0
     return made
 
 

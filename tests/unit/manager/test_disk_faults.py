@@ -13,6 +13,7 @@ from tests.waiting import until
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.doctor import quorum
 from swarmnet.core.errors import SwarmnetError
+from swarmnet.host.system import stalls
 from swarmnet.manager.lag import LoopLag
 from swarmnet.manager.raft import disk_watch
 
@@ -20,6 +21,7 @@ from swarmnet.manager.raft import disk_watch
 @pytest.fixture
 async def host(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_watch, "CHECK_S", 0.1)
+    monkeypatch.setattr(stalls, "STALL_S", 1.0)
     async with hosts(tmp_path) as (first, _):
         await first.create_swarm()
         yield first
@@ -34,7 +36,7 @@ async def wait_until_named(host, cause):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("thread", ["raft", "raft-disk"])
+@pytest.mark.parametrize("thread", ["raft", "disk"])
 async def test_stalled_manager_says_so_and_resumes(host, monkeypatch, thread):
     thawed = threading.Event()
     monkeypatch.setattr(

@@ -20,6 +20,7 @@ from tests.unit.image_layouts import Layer, Layout, file, folder, link, pipe
 from swarmnet.api.v1.images_pb2 import ImagesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse
 from swarmnet.host.registry import jobs
+from swarmnet.host.system import stalls
 from swarmnet.worker.orchestrator import slow_work
 from swarmnet.worker.orchestrator.images import leftovers, merged, oci
 from swarmnet.worker.orchestrator.images.image_service import ImageService
@@ -261,8 +262,8 @@ async def test_removal_on_a_stalled_disk_fails(store: ImageStore, monkeypatch) -
     thawed = threading.Event()
     for name in "rename", "utime":
         monkeypatch.setattr(os, name, lambda *_: thawed.wait())
-    for name in "_PAUSE_S", "_STALL_S":
-        monkeypatch.setattr(slow_work, name, 0.01)
+    for module, name in (slow_work, "_PAUSE_S"), (stalls, "STALL_S"), (stalls, "SAMPLE_S"):
+        monkeypatch.setattr(module, name, 0.01)
     with pytest.raises(FailedPrecondition, match="has stalled"):
         await ImageService(store, AsyncMock()).manage(ImagesQuestion(remove="app"))
     thawed.set()

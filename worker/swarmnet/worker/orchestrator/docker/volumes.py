@@ -23,6 +23,7 @@ from swarmnet.worker.orchestrator.docker.labels import TASK_LABEL, WORKER_LABEL
 from swarmnet.worker.orchestrator.slow_work import wait_unless_stalled
 
 _TIMEOUT_S: Final = 5.0
+_SILENT_S: Final = 15.0
 _RETRY_S: Final = 1.0
 _ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 _NAME_LENGTH: Final = 255
@@ -59,7 +60,7 @@ class EngineVolumes:
             return False
         with translate_errors():
             removal = untyped(DockerVolume)(self._engine, name).delete(force="false")
-            await wait_unless_stalled(removal, self._engine.version, "the Docker engine")
+            await wait_unless_stalled(removal, self._ping, "the Docker engine")
         return True
 
     async def copies(self) -> list[VolumeCopy] | None:
@@ -119,6 +120,9 @@ class EngineVolumes:
         while (volumes := await self._ask({"name": [name]})) is None:  # noqa: ASYNC110
             await asyncio.sleep(_RETRY_S)
         return next((_backing_of(each) for each in volumes if each["Name"] == name), None)
+
+    async def _ping(self) -> None:
+        await asyncio.wait_for(self._engine.version(), _SILENT_S)
 
     def _is_foreign(self, volume: dict[str, Any]) -> bool:
         return _labels(volume).get(WORKER_LABEL) != self._owner
