@@ -423,7 +423,7 @@ bench-docker: setup $(BENCH_VENV)/.synced $(ENGINE)
 
 bench-gossip: setup $(BENCH_VENV)/.synced
 	@$(INSTALL) golang-github-hashicorp-memberlist-dev
-	GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE=$(CURDIR)/out/go-cache go build -o out/bench-memberlist ./bench/memberlist
+	GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE=$(CURDIR)/out/go-cache go build -o out/bench-memberlist ./bench/gossip/memberlist
 	$(BENCH).gossip $(ARGS)
 
 # --- simulations and faults

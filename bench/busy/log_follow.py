@@ -8,7 +8,7 @@ from statistics import median
 from typing import Final
 
 from bench.busy.scene import USUAL_TASKS, Plan, staged
-from bench.idle_worker import cpu_s
+from bench.idle_worker.measure import cpu_s
 from bench.report import Target
 from tests.hitless.swarm import ExperimentError
 

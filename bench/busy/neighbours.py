@@ -1,4 +1,4 @@
-"""The applications that make hosts busy. bench/availability.py uses them too."""
+"""The applications that make hosts busy. bench/availability uses them too."""
 
 from __future__ import annotations
 

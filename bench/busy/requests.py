@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from bench import availability_app
-from bench.availability_stage import LISTENS, RequestLog, count_failures
+from bench.availability import app as availability_app
+from bench.availability.stage import LISTENS, RequestLog, count_failures
 from bench.busy.scene import Plan, script, staged
 from tests.hitless.swarm import eventually
 

@@ -16,7 +16,7 @@ from types import ModuleType
 from typing import Final, NamedTuple
 
 from bench.busy.neighbours import ENOUGH, OUTSIDE, Neighbours, Traffic, build_programs
-from bench.idle_worker import cpu_s, daemon_pids
+from bench.idle_worker.measure import cpu_s, daemon_pids
 from bench.previous_release import ROOT
 from bench.report import Report
 from tests.e2e.labs import sandbox_namespace

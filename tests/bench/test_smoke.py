@@ -69,14 +69,8 @@ def test_smoke_run_prints_all_figures_and_judges_none(name: str) -> None:
 
 
 def test_every_benchmark_has_a_smoke_run() -> None:
-    """A module in bench/ is a benchmark unless it is named after one, as `raft_load` is after `raft`."""
-    modules = {path.stem: path.read_text() for path in (ROOT / "bench").glob("*.py")}
-    modules |= {path.parent.name: path.read_text() for path in (ROOT / "bench").glob("*/__main__.py")}
-    del modules["report"], modules["previous_release"], modules["simulated_worker"]
-    parts = tuple(f"{name}_" for name in FIGURES)
-    benchmarks = {
-        name for name, text in modules.items() if "reporting(" in text or not name.startswith(parts)
-    }
+    benchmarks = {path.parent.name for path in (ROOT / "bench").glob("*/__main__.py")}
+    assert {path.stem for path in (ROOT / "bench").glob("*.py")} == {"report", "previous_release"}
     assert benchmarks == set(FIGURES)
     listed = re.findall(r"^  bench-(\S+)", (ROOT / "Makefile").read_text(), re.MULTILINE)
     assert {each.replace("-", "_") for each in listed} == benchmarks

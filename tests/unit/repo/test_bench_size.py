@@ -1,8 +1,8 @@
-"""The swarm state that bench/size.py generates is consistent and has the requested size."""
+"""The swarm state that bench/size generates is consistent and has the requested size."""
 
 from __future__ import annotations
 
-from bench.size_state import Shape, make
+from bench.size.state import Shape, make
 from tests.permissive import trusting_orchestrator
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -321,7 +321,7 @@ async def test_waiting_client_sees_job_slots_numbered_from_0() -> None:
 async def test_one_poll_of_a_waiting_client_makes_four_calls(
     docker: Docker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Waiting clients poll constantly. bench/docker_api.py measures the cost to a manager."""
+    """Waiting clients poll constantly. bench/docker_api measures the cost to a manager."""
     monkeypatch.setattr("swarmnet.cli.docker_api.tasks._PAUSE_S", 0)
     monkeypatch.setattr("swarmnet.cli.docker_api.nodes._ROOT_S", NEVER_S)
     for _ in range(2):  # the first round also fills the caches

@@ -1,0 +1,4 @@
+from bench.availability.measure import main
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,4 @@
+from bench.cli.measure import main
+
+if __name__ == "__main__":
+    main()

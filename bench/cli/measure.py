@@ -1,0 +1,61 @@
+"""Benchmark of CLI start-up: the CPU time from process start to exit, one command at a time.
+
+    python -m bench.cli [--runs 30]
+
+The list commands query a lab manager over its unix socket. Each command takes turns with that of release
+0.3.0, or with itself in a smoke run.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+from bench.previous_release import BASELINE, install_release
+from bench.report import Target, new_parser, parse, reporting
+
+SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
+INSIDE: Final = "SWARMNET_LAB"
+COMMANDS: Final = ("--help", "network --help", "network ls", "node ls", "service ls", "key ls")
+TARGET: Final = Target(1.4, of="ratio")
+LIBRARIES_ONLY: Final = """
+import gc, os
+gc.disable()
+import click, grpc
+from swarmnet.api.v1.control_pb2 import DESCRIPTOR
+path = f"/{DESCRIPTOR.services_by_name['Control'].full_name}/ListKeys"
+grpc.insecure_channel(os.environ["SWARMNET_HOST"]).unary_unary(path)(b"")
+os._exit(0)
+"""
+"""The call of `key ls` without any of the CLI's code, which gives a lower bound for that command."""
+
+
+def measure(*argv: str) -> float:
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    subprocess.run(argv, stdout=subprocess.DEVNULL, check=True)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
+def main() -> None:
+    parser = new_parser(__doc__)
+    parser.add_argument("--runs", type=int, default=30)
+    options = parse(parser, runs=1)
+    release = SWARMNET if options.smoke else str(install_release(BASELINE))
+    if INSIDE not in os.environ:
+        lab = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "1", "--"]
+        rerun = [sys.executable, "-m", "bench.cli", *sys.argv[1:]]
+        sys.exit(subprocess.run([*lab, *rerun], check=False, cwd=Path(__file__).parents[2]).returncode)
+    cases = [
+        *((f"swarmnet {each}", [SWARMNET, *each.split()], each, TARGET) for each in COMMANDS),
+        ("key ls, libraries only", [sys.executable, "-c", LIBRARIES_ONLY], "key ls", None),
+    ]
+    with reporting("cli", smoke=options.smoke) as report:
+        for case, argv, command, target in cases:
+            turns = [(measure(*argv), measure(release, *command.split())) for _ in range(options.runs)]
+            ours, theirs = zip(*turns, strict=True)
+            report.figure(case, "s", ours, target, peer=theirs, peer_name=BASELINE, in_turns=True)

@@ -1,0 +1,4 @@
+from bench.idle_worker.measure import main
+
+if __name__ == "__main__":
+    main()
