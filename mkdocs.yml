@@ -36,7 +36,7 @@ nav:
   - Guides:
       - Networking: [networks.md, underlay.md, encryption.md, policy.md, egress-policy.md]
       - Workloads: [services.md, stacks.md, images.md, volumes.md, volume-backups.md]
-      - Other tools: [docker.md, runtimes.md, store-mode.md, store-access.md, store-migration.md, api.md]
+      - Other tools: [docker.md, migration.md, beside-docker.md, runtimes.md, store-mode.md, store-access.md, store-migration.md, api.md]
       - Operations: [production.md, cluster.md, remote-access.md, certificates.md, recovery.md, upgrade.md, monitoring.md, log-shipping.md, sick-hosts.md]
       - troubleshooting.md
   - Reference:

@@ -68,6 +68,7 @@ _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
     },
     "Docker compatibility commands": {
         "docker-api": _Lazy("swarmnet.cli.docker_api.command:docker_api", "Serve the Docker Engine API."),
+        "migrate": _Lazy("swarmnet.cli.commands.migrate.command:migrate", "Migrate from a Docker swarm."),
     },
     "Encryption commands": {
         "key": _Lazy("swarmnet.cli.commands.network.key:key", "List and rotate encryption keys."),
@@ -115,6 +116,7 @@ _NEED_UNIX: Final = (
     "doctor",
     "exec",
     "lab",
+    "migrate",
     "port-forward",
     "systemd-units",
 )

@@ -17,7 +17,7 @@ from swarmnet.core.network.ipam import check_families, check_scope, subnet_docum
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.text.timestamps import seconds
 
-_VNIS: Final = "com.docker.network.driver.overlay.vxlanid_list"
+VNIS: Final = "com.docker.network.driver.overlay.vxlanid_list"
 MIRROR_DRIVER: Final = "swarmnet"
 """The driver name under which swarm networks appear in a worker's Docker engine."""
 MIRROR_LABEL: Final = "swarmnet.network"
@@ -64,7 +64,7 @@ def network_document(network: types.Network, containers: Document | None = None)
         "ConfigFrom": {"Network": ""},
         "ConfigOnly": False,
         "Containers": containers,
-        "Options": ordered({_VNIS: str(network.vni), **given, **encrypted}),
+        "Options": ordered({VNIS: str(network.vni), **given, **encrypted}),
         "Labels": ordered(network.labels) or None,
     }
 

@@ -6,6 +6,8 @@ import shlex
 from collections.abc import Iterator
 from typing import Final
 
+from swarmnet.core.network.beside_docker import IMPORTED_LABEL
+
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
@@ -68,5 +70,5 @@ def _settings(network: types.Network) -> dict[str, object]:
         "mtu": network.mtu,
         "lanes": lanes_of(network.options),
         "ipam": {each.cidr: each for each in network.subnets},
-        "labels": dict(network.labels),
+        "labels": {key: value for key, value in network.labels.items() if key != IMPORTED_LABEL},
     }
