@@ -92,6 +92,7 @@ def test_stack_moves_over_and_back_with_its_data(swarms: tuple[Swarm, Engine], t
     assert _SECRET not in migrate("import --apply --read-secrets")
     assert _specs(engine) == before
     assert not cli.ask("ps -q")
+    print(cli.ask("status --wait"))
 
     containers = set(engine.docker("ps", "-q").split())
     migrate("switch")

@@ -4,7 +4,7 @@ import json
 import struct
 import threading
 from base64 import b64encode
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler
 from itertools import count
 from socketserver import UnixStreamServer
@@ -182,14 +182,12 @@ def serving(path):
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"] or 0)) or "null")
-            try:
+            with suppress(ConnectionError):
                 answer = docker.around(
                     self.command != "GET", lambda: docker.answer(self.command, self.path, body)
                 )
-            except ConnectionError:
-                return
-            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
-            self.wfile.write(answer if isinstance(answer, bytes) else json.dumps(answer).encode())
+                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+                self.wfile.write(answer if isinstance(answer, bytes) else json.dumps(answer).encode())
 
         do_POST = do_DELETE = do_GET  # noqa: N815
 

@@ -1,6 +1,8 @@
 """`swarmnet migrate` between a scripted Docker swarm, and the real API and loops on simulated hosts."""
 
 import json
+import os
+import signal
 from base64 import b64encode
 from copy import deepcopy
 from functools import partial
@@ -44,7 +46,7 @@ class Both(Swarm):
         self.docker, docker.around = docker, self._around
         self.changes_left = None
         """Half steps until the command is cut off: before a change, or before its answer."""
-        self.overlaps = set()
+        self.overlaps, self._requests = set(), count()
         for name in HOSTS:
             self.set_executors(name, "process", "docker")
 
@@ -67,7 +69,9 @@ class Both(Swarm):
         for name, (answer,) in self.fake.answers.items():
             self.fake.answers[name] = [partial(self._call, name, answer)]
         result = self.host.swarmnet("migrate", *line.split(), f"--docker-host=unix://{self.folder}/d.sock")
-        self.changes_left, self.status = None, result.status
+        self.changes_left, self.exit_status = None, result.status
+        for host in self.hosts.values():
+            host.lingering.clear()
         assert status in (None, result.status), result.out + result.err
         assert not self.overlaps
         return result.out + result.err
@@ -96,6 +100,9 @@ class Both(Swarm):
         self._count(is_change)
         result = answer()
         self.now += 0.1
+        is_slow = next(self._requests) % 15  # stopping takes time
+        for host in self.hosts.values():
+            host.lingering = set(host.processes) if is_slow else set()
         self.settle(waits=False)
         names = (each.spec.name for each in self.state.all(types.Service))
         self.overlaps |= {name for name in names if self.processes(name) and self.docker.slots(name)}
@@ -259,6 +266,19 @@ def test_service_that_reads_secrets_is_removed_after_a_failure_or_by_the_next_ru
     assert len(both.docker.services) == 1
 
 
+def test_service_that_reads_secrets_is_removed_on_sigterm(both):
+    both.docker.add_secret("password")
+
+    def around(_, answer):
+        if both.docker.changes[-1:] == [("POST", "/services/create")] and not sent:
+            sent.append(os.kill(os.getpid(), signal.SIGTERM))
+        return answer()
+
+    sent, both.docker.around = [], around
+    both.migrate("import --apply --read-secrets", 130)
+    assert not both.docker.services
+
+
 def test_change_in_docker_needs_another_import_which_spares_a_switched_service(both):
     both.add_shop()
     both.migrate("import --apply")
@@ -401,7 +421,7 @@ def test_switch_that_is_killed_at_any_step_can_be_finished_or_undone(both, is_ba
         switch(not is_back)
         both.changes_left = step
         both.migrate(f"switch {'--back' * is_back} shop", None)
-        was_killed = bool(both.status)
+        was_killed = bool(both.exit_status)
         switch(is_back != is_undone)
         if not was_killed:
             break
