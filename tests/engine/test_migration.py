@@ -77,8 +77,7 @@ def test_stack_moves_over_and_back_with_its_data(swarms: tuple[Swarm, Engine], t
     engine.docker("stack", "deploy", "--resolve-image", "never", "-c", str(file), "shop")
 
     def migrate(line: str) -> str:
-        print(output := cli.ask(f"migrate {line} --docker-host {engine.url} shop"))
-        return output
+        return cli.ask(f"migrate {line} --docker-host {engine.url} shop")
 
     def has_started(times: int) -> bool:
         page = cli.lab.run(_HOST, ["busybox", "wget", "-qO-", "http://127.0.0.1:8080/rows"]).stdout
@@ -92,7 +91,7 @@ def test_stack_moves_over_and_back_with_its_data(swarms: tuple[Swarm, Engine], t
     assert _SECRET not in migrate("import --apply --read-secrets")
     assert _specs(engine) == before
     assert not cli.ask("ps -q")
-    print(cli.ask("status --wait"))
+    cli.ask("status --wait")
 
     containers = set(engine.docker("ps", "-q").split())
     migrate("switch")

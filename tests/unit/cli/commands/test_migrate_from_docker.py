@@ -406,6 +406,7 @@ def test_way_back_is_refused_while_the_host_of_the_data_is_down(both, side):
     assert len(both.processes("shop_web")) >= 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_undone", [False, True], ids=["finished", "undone"])
 @pytest.mark.parametrize("is_back", [False, True], ids=["over", "back"])
 def test_switch_that_is_killed_at_any_step_can_be_finished_or_undone(both, is_back, is_undone):
