@@ -31,6 +31,11 @@ REVIEWED: Final = {
         "worker/network/kvstore/local_endpoints.py",
         "Run `swarmnet network inspect` to see the addresses",
     ): "It frees only a silent host's addresses, which that host claims again if they are still free.",
+    # Migration from Docker's swarm
+    (
+        "core/docker/migration/switch.py",
+        "{} is down in {}",
+    ): "It is only for a host that is off for good, and says that its data is given up. No disk is changed.",
     # Managers that cannot continue
     (
         "manager/raft/storage/disk.py",

@@ -6,12 +6,11 @@ import shlex
 from collections.abc import Iterator
 from typing import Final
 
-from swarmnet.core.network.beside_docker import IMPORTED_LABEL
-
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network import policy
+from swarmnet.core.network.beside_docker import IMPORTED_LABEL
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.networks import ENCRYPTED, build_network, has_open_egress, is_encrypted, lanes_of
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -10,8 +11,6 @@ from functools import cached_property
 from hashlib import sha256
 from ipaddress import ip_network
 from typing import Any, Final
-
-from swarmnet.core.network.beside_docker import IMPORTED_LABEL
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -27,6 +26,7 @@ from swarmnet.core.docker.option_labels import STATEFUL, port_name
 from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError
 from swarmnet.core.ids import STACK_LABEL
+from swarmnet.core.network.beside_docker import IMPORTED_LABEL
 from swarmnet.core.orchestrator.constraints import parse_constraint
 from swarmnet.core.orchestrator.modes import is_job, is_single
 from swarmnet.core.orchestrator.mounts import local_mounts
@@ -230,7 +230,7 @@ class Planner:
                     "Docker's is newer. To copy it, remove this one and the services that use it"
                 )
             return
-        create = f"`swarmnet secret create {item.name} FILE`"
+        create = f"`swarmnet secret create {shlex.quote(item.name)} FILE`"
         if is_set(spec.get("Driver")) or is_set(spec.get("Templating")):
             raise FailedPrecondition(
                 "it has a driver or is a template, so no task sees it", hint=f"Run {create}."

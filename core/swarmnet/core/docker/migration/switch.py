@@ -156,7 +156,7 @@ class Move:
             if is_placed(task) and node is not None and not is_ready(node):
                 yield (
                     f"{node.hostname} is down in {self.source.name}, so its task may still run. Bring the "
-                    f"node back, or switch its host off and run `{self.source.name.lower()} node rm`"
+                    "node back. If its host is off for good, and its data can be given up, use `node rm`"
                 )
         if is_job(self.leaving):
             yield f"the job still runs in {self.source.name}. Wait until it has finished"
