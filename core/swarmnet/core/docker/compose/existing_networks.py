@@ -10,6 +10,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network import policy
+from swarmnet.core.network.beside_docker import IMPORTED_LABEL
 from swarmnet.core.network.encrypting import needs_esp
 from swarmnet.core.network.networks import ENCRYPTED, build_network, has_open_egress, is_encrypted, lanes_of
 
@@ -68,5 +69,5 @@ def _settings(network: types.Network) -> dict[str, object]:
         "mtu": network.mtu,
         "lanes": lanes_of(network.options),
         "ipam": {each.cidr: each for each in network.subnets},
-        "labels": dict(network.labels),
+        "labels": {key: value for key, value in network.labels.items() if key != IMPORTED_LABEL},
     }
