@@ -126,8 +126,9 @@ def _unpack_debs(folder: Path, metapackage: str, more_options: Sequence[str]) ->
         (folder / each).mkdir(parents=True)
     (folder / "status").touch()  # apt puts its locks beside this file
     settings = (
-        f"Dir::State::lists={folder}/lists", f"Dir::Cache={folder}/cache", f"Dir::State::status={folder}/status",
-        "Dir::Cache::pkgcache=pkgcache.bin", "APT::Sandbox::User=root", "Acquire::Languages=none",
+        f"Dir::State::lists={folder}/lists", f"Dir::Cache={folder}/cache",
+        f"Dir::State::status={folder}/status", "Dir::Cache::pkgcache=pkgcache.bin",
+        "APT::Sandbox::User=root", "Acquire::Languages=none",
     )  # fmt: skip
     options = ["-qq", *(f"-o{each}" for each in settings), *more_options]
     _run("apt-get", *options, "update")
