@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH):/usr/sbin:/sbin
 
-.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-package test-host test-kernel test-vm test-applications test-engine explore-docker explore-store test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz mutate fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help help-all setup bytecode compiled check check-extended test test-quick test-extended test-nightly test-bench test-wheel test-package test-host test-kernel test-vm test-applications test-migration test-engine explore-docker explore-store test-runtimes test-compose test-docker-tools product demo sim sim-years sim-leases sim-raft sim-rotation chaos-raft explore hitless upgrade attack kills drills soak fuzz mutate fresh package try-package try-guides try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 define HELP
 Use (KERNEL=host|uml|qemu selects the kernel for encrypted labs, in any target):
@@ -73,6 +73,7 @@ Test:
   test-kernel             Run tests that need ESP [ARGS="FILE -k NAME"]
   test-vm                 Test the Debian package on two VMs [RELEASE=trixie DEB=FILE FROM_DEB=OLDER_FILE]
   test-applications       Run nginx, PostgreSQL and etcd from a local registry on an encrypted network
+  test-migration          Move two stacks from a real Docker swarm and back, on a stock kernel
   test-runtimes           Run applications with Docker Compose, Podman and Nomad (needs micromamba)
   test-engine             Run the engine tests on a current Docker, from Debian unstable
   test-compose            Test compose.yaml with Compose 1.29 and v2
@@ -350,7 +351,7 @@ test-host: setup .venv/host-programs out/applications/built
 
 # The ESP kernel has one slow CPU, so it collects only the files that have such tests.
 test-kernel: setup
-	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m "kernel and not tools and not applications and not runtimes" --durations=10 $(or $(ARGS),$$(grep -rl --include='*.py' 'mark\.kernel' tests))
+	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m "kernel and not tools and not applications and not runtimes and not migration" --durations=10 $(or $(ARGS),$$(grep -rl --include='*.py' 'mark\.kernel' tests))
 
 out/vm/root.tar: tests/vm/build-root
 	@$(INSTALL) debootstrap
@@ -378,6 +379,10 @@ test-runtimes: setup .venv/runtimes $(AARDVARK) .venv/bin/docker-compose-v2
 test-engine: setup $(ENGINE)
 	@export $(WITH_ENGINE)
 	dockerd --version
+	$(SUITE)
+
+test-migration: setup .venv/.qemu $(ENGINE) out/applications/built
+	@export $(WITH_ENGINE)
 	$(SUITE)
 
 test-compose: setup .venv/bin/docker-compose-v2

@@ -219,6 +219,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         ]
     ],
     "test-applications": [[Part("applications", "applications", needs_esp=True)]],
+    "test-migration": [[Part("migration", "migration", "kernel", options="-s", lab_kernel="qemu")]],
     "test-engine": [[Part("engine", "engine parity", "-kernel")]],
     "test-compose": [[Part("compose", "compose", options="-s")]],
     "test-docker-tools": [

@@ -61,6 +61,9 @@ class SimGateway(EgressGateway):
     async def follow_bridge(self) -> None:
         """Do nothing: there is no bridge."""
 
+    async def close(self) -> None:
+        """Do nothing: the subnets are not recorded."""
+
 
 class NoOffload(Offload):
     def update(self, version: int) -> None:

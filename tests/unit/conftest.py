@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from inspect import signature
+from pathlib import Path
 from typing import Final
 
 import grpc.aio
@@ -33,6 +34,7 @@ _TIMEOUTS: Final = {
     "client.renewal": "_FINISH_S _PERIOD_S",
     "host.aio.background_writer": "_CLOSE_S",
     "host.aio.disk_thread": "_PATIENCE_S",
+    "host.system.docker_swarm": "_TIMEOUT_S",
     "host.aio.reachability": "PROBE_TIMEOUT_S",
     "host.aio.streams": "STATUS_WAIT_S",
     "host.daemon.metrics": "_DISK_TIMEOUT_S _READING_TIMEOUT_S _REQUEST_TIMEOUT_S",
@@ -141,6 +143,14 @@ def debian_remedies() -> Iterator[None]:
     release = {"ID": "debian", "VERSION_CODENAME": "bookworm"}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("platform.freedesktop_os_release", release.copy)
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def no_docker_swarm() -> Iterator[None]:
+    """Keep tests from asking this machine's engine whether it is in a swarm."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("swarmnet.host.system.docker_swarm.ENGINE", Path("/nonexistent"))
         yield
 
 

@@ -85,6 +85,7 @@ class Engine:
         self.on_address = lambda _container: None
         self.containers = SimpleNamespace(list=self._list, container=lambda id_: _Handle(self, id_))
         self.networks = SimpleNamespace(list=self._list_networks, create=self._create_network)
+        self.system = SimpleNamespace(info=self._info)
 
     # The daemon
 
@@ -200,6 +201,9 @@ class Engine:
     async def _list_networks(self, **_):
         await self.request()
         return self._mirrors
+
+    async def _info(self):
+        return {}
 
     async def _create_network(self, request):
         await self.request()

@@ -35,7 +35,7 @@ from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node import address_choice
 from swarmnet.host.node.enrol import Enrolment, enrol, identity_from_take_over
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
-from swarmnet.host.system import own_address
+from swarmnet.host.system import docker_swarm, own_address
 from swarmnet.worker import saved_assignment
 from swarmnet.worker.attach import records
 from swarmnet.worker.attach.attacher import Attacher
@@ -217,6 +217,8 @@ class Worker:
             self._check_not_in_swarm()
             token = parse_token(request.token)
             await self._make_vacant()
+            # Now, or the swarm would list a node that never starts.
+            await asyncio.to_thread(docker_swarm.check_listener, self.config.gossip_listen)
             asked = ca_pb2.IssueCertificateRequest(hostname=self.config.hostname, role=types.ROLE_WORKER)
             enrolment = await enrol(token, await self._join_addresses(request.addresses), asked)
             config = self.config

@@ -18,6 +18,7 @@ from swarmnet.core.identity.roles import is_being_promoted
 from swarmnet.core.ids import service_mark
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S
 from swarmnet.core.network import policy
+from swarmnet.core.network.beside_docker import IMPORTED_LABEL
 from swarmnet.core.network.entitlement import holders, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
@@ -461,6 +462,7 @@ def _outline(network: types.Network) -> bytes:
         internal=network.internal,
         encrypted=network.encrypted,
         attachable=True,
+        labels={IMPORTED_LABEL: ""} if IMPORTED_LABEL in network.labels else {},
     )
     return dispatcher.Assignment(attachable_networks=[outline]).SerializeToString()
 

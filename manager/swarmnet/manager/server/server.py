@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import resource
 from collections import Counter
@@ -18,6 +19,7 @@ from grpc_reflection.v1alpha import reflection
 from swarmnet.api.v1 import ca_pb2, control_pb2, dispatcher_pb2, local_pb2, raft_pb2
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.node.identity import Identity
+from swarmnet.host.system import docker_swarm
 from swarmnet.manager.identity import Caller
 from swarmnet.manager.server.admission import (
     Admit,
@@ -96,7 +98,11 @@ async def make_nodes_server(
     )
     reflected, bound = (CONTROL, DISPATCHER, AUTHORITY, RAFT), (_connection_limit(_NODES_SHARE),)
     server = await _server(interceptor, gateway, pipelines, AT_NODES, reflected, bound=bound)
-    _bind(address, lambda: server.add_secure_port(address, nodes_server(credentials)))
+    try:
+        _bind(address, lambda: server.add_secure_port(address, nodes_server(credentials)))
+    except FailedPrecondition:
+        await asyncio.to_thread(docker_swarm.check_listener, address)
+        raise
     return server
 
 

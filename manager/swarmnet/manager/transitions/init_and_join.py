@@ -21,6 +21,7 @@ from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.enrol import Enrolment, enrol
 from swarmnet.host.node.identity import Identity, make_request
+from swarmnet.host.system import docker_swarm
 from swarmnet.manager.active import ActiveManager, Join
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
@@ -97,6 +98,7 @@ async def join_swarm(
         bootstrap_address=settings.bootstrap_address,
         key_derivation=types.KEY_DERIVATION_GOSSIP,
     )
+    await asyncio.to_thread(docker_swarm.check_listener, settings.listen)  # before the swarm has this node
     enrolment = await enrol(token, addresses, request)
     active = ActiveManager(settings, files, enrolment.identity)
 

@@ -233,8 +233,8 @@ def test_port_in_use_by_another_program_is_reported(monkeypatch: pytest.MonkeyPa
         taken.listen()
         port = host_checks._Port("worker", taken.getsockname()[1], socket.SOCK_STREAM)
         monkeypatch.setattr(host_checks, "_PORTS", (port,))
-        assert host_checks._ports([]).message == f"in use: {port.number}/tcp (swarmnet-worker)"
-        assert host_checks._ports(["worker"]).state == "ok"
+        assert host_checks._ports([], ()).message == f"in use: {port.number}/tcp (swarmnet-worker)"
+        assert host_checks._ports(["worker"], ()).state == "ok"
 
 
 @pytest.mark.parametrize(

@@ -90,11 +90,14 @@ class SlowEngine:
     """A fake engine whose network creation blocks until `over` is set."""
 
     def __init__(self) -> None:
-        self.networks = self
+        self.networks = self.system = self
         self.begun, self.over = asyncio.Event(), asyncio.Event()
 
     async def list(self, **_: object) -> list[Any]:
         return []
+
+    async def info(self) -> dict[str, Any]:
+        return {}
 
     async def create(self, _: object) -> SimpleNamespace:
         self.begun.set()

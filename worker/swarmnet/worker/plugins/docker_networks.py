@@ -2,6 +2,8 @@
 
 The mirror of an attachable network takes its addresses from swarmnet's IPAM driver, unless it has only IPv6.
 Any other mirror exists so that `docker run` is refused with an explanation.
+
+An engine cannot start a task of Docker's own swarm while a mirror has the name of the task's network.
 """
 
 from __future__ import annotations
@@ -22,12 +24,14 @@ from aiohttp import ClientError
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.networks import MIRROR_LABEL
 from swarmnet.core.errors import FailedPrecondition, SwarmScoped, Unavailable
+from swarmnet.core.network.beside_docker import IMPORTED_LABEL, DockerSwarm, swarm_of
 from swarmnet.core.network.datapath.desired import LocalEndpoint
 from swarmnet.worker.network.datapath.fixed_tables import GATEWAY_BRIDGE
 from swarmnet.worker.orchestrator.docker.client import untyped
 
 log = structlog.get_logger()
 
+_OVERLAY: Final = "overlay"
 _NO_IPAM: Final = {"Driver": "null"}
 _GATEWAY_NETWORK: Final = {
     "Name": GATEWAY_BRIDGE,
@@ -60,6 +64,10 @@ class Mirrors:
         self._names: dict[str, str] = {}
         """The mirrors' names by the engine's ids."""
         self._subnets: dict[str, set[str]] = {}
+        self._imported: set[str] = set()
+        self._overlays: set[str] = set()
+        """The names that Docker's swarm is known to have."""
+        self._withheld: set[str] = set()
         self._lock, self._gateway_lock = asyncio.Lock(), asyncio.Lock()
         self._errors: dict[str, str] = {}
         self._outdated: dict[str, FailedPrecondition] = {}
@@ -69,6 +77,7 @@ class Mirrors:
         """Set the networks that the engine should list, and report whether they changed."""
         before, self._wanted = self._wanted, {each.name: self._request(each) for each in networks}
         self._subnets = {each.meta.id: {subnet.cidr for subnet in each.subnets} for each in networks}
+        self._imported = {each.name for each in networks if IMPORTED_LABEL in each.labels}
         return before != self._wanted
 
     def other_subnets(self, endpoint: LocalEndpoint) -> list[str]:
@@ -77,12 +86,15 @@ class Mirrors:
         return sorted(self._subnets.get(endpoint.network_id, set()) - own)
 
     async def reconcile(self) -> bool:
-        """Update the engine's mirrors. Return False if it refused a change, which does not stop the rest."""
+        """Update the engine's mirrors. Return False if one is refused or withheld, which stops no other."""
         async with self._lock:
-            existing = await self._engine.networks.list(filters={"driver": [self._driver]})
+            listed = await self._engine.networks.list(filters={"driver": [self._driver, _OVERLAY]})
+            existing = [each for each in listed if each["Driver"] == self._driver]
             self._names = {each["Id"]: each["Name"] for each in existing}
             if (wanted := self._wanted) is None:
                 return True
+            await self._withhold(wanted, {each["Name"] for each in listed if each["Driver"] == _OVERLAY})
+            wanted = {name: each for name, each in wanted.items() if name not in self._withheld}
             errors, outdated = {}, {}
             for each in existing:
                 if each["Name"] not in wanted or (each["Labels"] or {}) != wanted[each["Name"]]["Labels"]:
@@ -100,7 +112,28 @@ class Mirrors:
         for name, message in errors.items() - self._errors.items():
             log.warning("failed to list networks in the container engine", network=name, error=message)
         self._errors, self._outdated = errors, outdated
-        return not errors
+        # No event tells when the engine has left Docker's swarm.
+        return not errors and not self._withheld
+
+    async def _withhold(self, wanted: dict[str, dict[str, Any]], overlays: set[str]) -> None:
+        """Choose the names to leave to Docker's swarm, of which the engine now lists these `overlays`."""
+        # A starting engine lists no overlay yet. Otherwise, spare most engines the costly question.
+        may_matter = overlays or wanted.keys() - self._names.values()
+        docker = swarm_of(await self._engine.system.info()) if may_matter else None
+        # A worker's engine lists an overlay only while one of its containers uses it.
+        self._overlays = overlays | self._overlays if docker and not docker.is_manager else overlays
+        withheld = {name for name, each in wanted.items() if docker and self._may_have(docker, name, each)}
+        for name in sorted(withheld - self._withheld):
+            if wanted[name]["Labels"]:
+                log.info("leaving a network's name to Docker's swarm", network=name)
+        self._withheld = withheld
+
+    def _may_have(self, docker: DockerSwarm, name: str, request: dict[str, Any]) -> bool:
+        """Report whether Docker's swarm may have a network of this name."""
+        if docker.is_manager:
+            return name in self._overlays
+        only_explains = not request["Labels"]
+        return name in self._overlays or name in self._imported or only_explains
 
     def outdated(self, network_id: str) -> FailedPrecondition:
         """Return the error for an entry whose network the swarm no longer has."""

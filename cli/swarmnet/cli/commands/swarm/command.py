@@ -32,6 +32,7 @@ from swarmnet.cli.commands.swarm.lock import (
 )
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.session import Session
+from swarmnet.cli.doctor.beside_docker import warn_of_conflicts
 from swarmnet.cli.output.durations import duration_option
 from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import FILE, parse_count, read_text
@@ -154,6 +155,7 @@ def init(
     except FailedPrecondition:
         if worker is None or not join_worker_alone(session, worker, request):
             raise
+        warn_of_conflicts(session.run_dir)
         return
     if force_new_cluster:
         _print_recovered(answer)
@@ -172,6 +174,7 @@ def init(
         else:
             echo()
             join_worker(local, worker, answer.node_id, answer.address)
+    warn_of_conflicts(session.run_dir, port)
 
 
 def _print_recovered(answer: local_pb2.InitResponse) -> None:
@@ -245,6 +248,7 @@ def join(
     except FailedPrecondition:
         if worker is None or not join_worker_alone(session, worker, request):
             raise
+        warn_of_conflicts(session.run_dir)
         return
     except InvalidArgument as error:
         may_choose = not (kind or with_worker) and len(running_daemons(session.run_dir)) > 1
@@ -257,6 +261,7 @@ def join(
     if worker is not None:
         with closing(session.local()) as local:
             join_worker(local, worker, answer.node_id, *addresses)
+    warn_of_conflicts(session.run_dir)
 
 
 @swarm.command()

@@ -37,7 +37,7 @@ async def test_missing_quotas_are_reported_as_optional(monkeypatch, tmp_path):
     monkeypatch.setattr(firewall, "_run", run)
     monkeypatch.setattr(egress_gateway.reply_routes, "update", lambda _: {})
     host = AsyncMock(return_value=egress_gateway.HostState((), frozenset(), ()))
-    gateway = egress_gateway.EgressGateway(["172.30.0.0/16"], host, tmp_path)
+    gateway = egress_gateway.EgressGateway(["172.30.0.0/16"], host, tmp_path, tmp_path)
     with capture_logs() as logs:
         await gateway.open(None)
     reasons = [each["reason"] for each in logs if each["log_level"] == "warning"]

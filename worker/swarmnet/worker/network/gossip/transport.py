@@ -32,6 +32,7 @@ from swarmnet.core.network.gossip.outbox import (
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.host.aio.jobs import Jobs
+from swarmnet.host.system import docker_swarm
 from swarmnet.worker.network.gossip.datagrams import DatagramSocket, split_address
 from swarmnet.worker.network.gossip.syncs import Listener, request_sync
 
@@ -87,6 +88,7 @@ class Gossip:
             self._tcp = Listener(host, port, self._answer, self._counters)
         except OSError as error:
             await self.stop()
+            await asyncio.to_thread(docker_swarm.check_listener, self._bind)
             raise FailedPrecondition(
                 f"cannot listen for gossip on {self._bind}: {error.strerror or error}",
                 hint="Choose another address with --gossip-addr, or stop the process that uses this one.",

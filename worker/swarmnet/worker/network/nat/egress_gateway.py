@@ -22,6 +22,7 @@ from swarmnet.core.network.firewall.published_ports import with_reply_marks
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.nat import reply_routes
+from swarmnet.worker.network.nat.last_subnets import LastSubnets
 from swarmnet.worker.network.nat.open_containers import OpenContainers
 from swarmnet.worker.network.netlink import conntrack_settings
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -54,8 +55,13 @@ class EgressGateway:
     """
 
     def __init__(
-        self, configured: Sequence[str], read_state: Callable[[], Awaitable[HostState]], run_dir: Path
+        self,
+        configured: Sequence[str],
+        read_state: Callable[[], Awaitable[HostState]],
+        run_dir: Path,
+        state_dir: Path,
     ) -> None:
+        self._last = LastSubnets(state_dir / "egress-subnets")
         self._open = OpenContainers(run_dir / "open-egress.json")
         self._sandboxes: Sequence[DesiredSandbox] = ()
         self._exempted: tuple[str, ...] | None = ()
@@ -91,6 +97,7 @@ class EgressGateway:
             if (networks, desired.vxlan_port) != (self._networks, self._vxlan_port):
                 await self._choose_subnets(networks, beside, desired.vxlan_port)
                 await self.follow_host()
+            self._last.keep(self.subnets or self._last.subnets)
         if not any(sandbox.egress for sandbox in desired.sandboxes):
             self._networks = None  # without the bridge's route, another program may take the subnets
 
@@ -156,7 +163,11 @@ class EgressGateway:
             self._routing_error = str(error)
         return self._reply_marks != before
 
+    async def close(self) -> None:
+        await self._last.close()
+
     async def remove(self) -> None:
+        self._last.keep(())
         self._open.follow((), {})
         await self.follow_bridge()
         if self._reply_marks:
@@ -173,7 +184,7 @@ class EgressGateway:
         opened = self._open.addresses
         versions = (4, 6) if HAS_IPV6.exists() else (4,)
         try:
-            current, taken = self.subnets or host.current, host.taken | networks
+            current, taken = self.subnets or host.current or self._last.subnets, host.taken | networks
             subnets = await asyncio.to_thread(choose_subnets, self._configured, current, taken, versions)
             changed = (subnets, port) != (self.subnets, self._vxlan_port)
             is_new = changed or self.firewall is None or self.isolation is None
