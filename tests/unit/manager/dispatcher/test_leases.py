@@ -23,6 +23,7 @@ from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse, Inval
 from swarmnet.core.network import policy
 from swarmnet.core.network.addresses import bare, fixed_addresses
 from swarmnet.core.network.assignment_deltas import Merger
+from swarmnet.core.network.beside_docker import IMPORTED_LABEL
 from swarmnet.core.network.endpoints import Endpoint, public_key, signed_names, verify
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task
@@ -336,3 +337,13 @@ async def test_check_refuses_a_missing_network_and_a_drained_node(scene: Scene) 
     scene.change_node(availability=types.AVAILABILITY_DRAIN)
     with pytest.raises(FailedPrecondition, match="drained"):
         await scene.attachments.attach(W1, request)
+
+
+async def test_docker_driver_learns_of_a_networks_labels_only_that_it_is_imported(scene: Scene) -> None:
+    local.edit(scene.state, types.Node, W1, lambda node: setattr(node.capabilities, "docker_driver", True))
+    labels = {IMPORTED_LABEL: "docker", "team": "a"}
+    await scene.api.CreateNetwork(
+        control.CreateNetworkRequest(name="copy", attachable=True, labels=labels), None
+    )
+    sent = {each.name: list(each.labels) for each in scene.assignment().attachable_networks}
+    assert sent == {"open": [], "copy": [IMPORTED_LABEL]}

@@ -14,7 +14,7 @@ GATEWAY_BRIDGE, NEXT = "172.18.0.0/16", "172.19.0.0/16"
 
 @pytest.fixture
 def boot(monkeypatch, tmp_path):
-    """Return a function that runs a worker with one task on a host with these routes, and gives its subnet."""
+    """Return a function that starts a task on a host with these routes, and gives its egress subnet."""
     monkeypatch.setattr(firewall, "_run", AsyncMock(return_value=""))
     monkeypatch.setattr(egress_gateway.reply_routes, "update", lambda _: {})
 
