@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import subprocess
@@ -295,6 +296,21 @@ def test_port_used_by_a_host_process_is_not_published(hosts: tuple[Host, Host, H
         assert (
             "the host process listening on it gets no traffic" in one.run(one.datapath.reconcile()).conflicts
         )
+
+
+def test_port_is_published_soon_after_another_program_releases_it(hosts: tuple[Host, Host, Host]) -> None:
+    """Docker's routing mesh has both a rule and a listener. No repair pass runs here."""
+    one, two, _ = hosts
+    rule = "iptables -t nat -{} PREROUTING -p tcp --dport 8080 -j DNAT --to-destination 172.31.0.2"
+    wanted = publishing(one, two, HostPort("tcp", 8080, 80))
+    one.datapath.on_port_retry = (due := asyncio.Event()).set
+    one.here(lambda: subprocess.run(rule.format("A").split(), check=True))
+    with one.here(lambda: socket.create_server(("0.0.0.0", 8080))):
+        assert one.apply(wanted).unpublished
+    one.here(lambda: subprocess.run(rule.format("D").split(), check=True))
+    due.clear()
+    one.run(asyncio.wait_for(due.wait(), TIMEOUT_S))
+    assert one.apply(wanted).unpublished == {}
 
 
 def test_port_redirected_by_a_foreign_rule_is_not_published(hosts: tuple[Host, Host, Host]) -> None:

@@ -7,8 +7,9 @@ swarm, a host process or another program's NAT rule already uses it.
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import astuple
@@ -26,6 +27,7 @@ from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.ports import reserved_port_use, share_addresses
 from swarmnet.core.network.datapath.steered import Steered, steered_of
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
+from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
@@ -37,6 +39,8 @@ from swarmnet.worker.network.netlink.scanner import Scanner
 log = structlog.get_logger()
 
 _ROUTE_LOOPBACK: Final = Path("/proc/sys/net/ipv4/conf", EGRESS, "route_localnet")
+_RETRY_PAUSES_S: Final = tuple(0.25 * 1.3**each for each in range(14))
+"""The pauses between tries of a port that another program has. They last until the periodic repair."""
 Port = tuple[str, int]
 """A protocol and a port number."""
 Claim = tuple[str, HostPort]
@@ -47,10 +51,12 @@ class HostPorts:
     """The host's published ports. Their firewall rules exist only while there is at least one.
 
     The file `memory` records them for the next worker process, along with former ones whose UDP flows the
-    `scanner` has yet to delete.
+    `scanner` has yet to delete. `wake` requests another `update`.
     """
 
-    def __init__(self, memory: Path, scanner: Scanner) -> None:
+    def __init__(self, memory: Path, scanner: Scanner, wake: Callable[[], None]) -> None:
+        self._wake, self._retries = wake, Jobs()
+        self._occupied: AbstractSet[Port] = frozenset()
         self.firewall: Firewall | None = None
         self.unpublished: Mapping[str, str] = {}
         """The error of each sandbox whose ports are not published, by ID."""
@@ -77,6 +83,7 @@ class HostPorts:
         """Publish the ports in `desired`. `egress` holds the egress addresses of each sandbox by ID."""
         self._tunnels = desired.address, steered_of(desired)
         refused = self._refused(desired, await self._forwarded_by_others(desired))
+        self._retry_soon({port for port in refused if not _reserved_use(port, desired)})
         self._held = {_port(port) for each in desired.sandboxes for port in each.host_ports if port.is_held}
         lost = self._contested(desired, egress)
         allowed = [each for each in _wanted(desired, egress, lost) if _port(each) not in refused]
@@ -123,6 +130,7 @@ class HostPorts:
 
     async def close(self) -> None:
         """Close the IPv6 relays and their connections. The firewall rules stay."""
+        await self._retries.cancel()
         await self._relays.update(())
 
     async def remove(self, gateway: EgressGateway) -> None:
@@ -131,6 +139,20 @@ class HostPorts:
         await self._publish((), gateway, frozenset())
         await self._flows.deleted()
         self._save(())
+
+    def _retry_soon(self, occupied: AbstractSet[Port]) -> None:
+        """Keep trying newly refused ports. Docker's hosts release one some time after its service ends."""
+        if not occupied or occupied - self._occupied:
+            self._retries.cancel_nowait()
+            if occupied:
+                self._retries.start(self._retry())
+        self._occupied = occupied
+
+    async def _retry(self) -> None:
+        for pause_s in _RETRY_PAUSES_S:
+            await asyncio.sleep(pause_s)
+            self._foreign_nat = None
+            self._wake()
 
     async def _forwarded_by_others(self, desired: Desired) -> AbstractSet[Port]:
         """Return the newly requested ports that other programs' NAT rules forward.
