@@ -20,8 +20,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 CORE: Final = (
     "audit",
-    *(f"network/{each}" for each in ("endpoints", "enforcement/resolved_names", "gossip/*")),
-    *(f"network/{each}" for each in ("dns_messages", "dns_names", "keys/replay")),
+    *(f"network/{each}" for each in ("endpoints", "rules/resolved_names", "gossip/*")),
+    *(f"network/{each}" for each in ("dns/messages", "dns/names", "keys/replay")),
     *(f"store/{each}" for each in ("calls", "conflicts", "events", "history", "requests", "state")),
 )
 MANAGER: Final = ("raft/pending", "raft/results", "store")

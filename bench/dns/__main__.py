@@ -33,8 +33,8 @@ from bench.report import Report, Target, new_parser, parse, reporting
 from tests.permissive import ignore
 
 from swarmnet.core.network.datapath.desired import sandbox_name
-from swarmnet.core.network.dns_messages import AAAA, A, encode_name
-from swarmnet.core.network.dns_names import EndpointGroup, View, Zone
+from swarmnet.core.network.dns.messages import AAAA, A, encode_name
+from swarmnet.core.network.dns.names import EndpointGroup, View, Zone
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.host.runtime.memory import wiping_environment
 from swarmnet.host.runtime.switch_interval import set_switch_interval

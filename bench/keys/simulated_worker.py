@@ -21,7 +21,7 @@ from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
-from swarmnet.core.network.tunnel_totals import sums_of
+from swarmnet.core.network.paths.tunnel_totals import sums_of
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.aio.grpc_loop import GrpcLoop

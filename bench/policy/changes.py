@@ -21,7 +21,7 @@ from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
-from swarmnet.core.network.policy import parse_rules
+from swarmnet.core.network.rules.policy import parse_rules
 from swarmnet.lab import running
 
 _QUIET_S, _QUIET_CPU_MS = 0.2, 1.0

@@ -23,8 +23,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.backup_pb2 import BackupHeader
 from swarmnet.core import backup
 from swarmnet.core.ids import make_id, make_task_id
+from swarmnet.core.network.addressing.networks import set_index
 from swarmnet.core.network.endpoints import Endpoint, mac_of, sign_all
-from swarmnet.core.network.networks import set_index
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Applied, Object, State, Transaction

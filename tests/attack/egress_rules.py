@@ -33,7 +33,7 @@ from swarmnet.core.abilities import Ability
 from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.core.network.datapath.gate import ADMITTED
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.policy import Mode
 from swarmnet.host.system import bpf
 
 PORT: Final = int.from_bytes(udp(0, b"")[:2])

@@ -18,7 +18,7 @@ from tests.permissive import ignore
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
-from swarmnet.core.network.dns_names import View, Zone
+from swarmnet.core.network.dns.names import View, Zone
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.resolver import Resolvers
 

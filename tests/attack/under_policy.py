@@ -15,8 +15,8 @@ from tests.kernel.hosts import TASK_PORT
 from swarmnet.api.v1.dispatcher_pb2 import NetworkService
 from swarmnet.cli.lab.demo.wire import udp
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.core.network.enforcement.rules import NetworkPolicy
-from swarmnet.core.network.policy import Mode, parse_rules
+from swarmnet.core.network.rules.network_elements import NetworkPolicy
+from swarmnet.core.network.rules.policy import Mode, parse_rules
 
 API, OTHER = "a" * 9, "b" * 9
 """The service marks of honest and of hostile tasks."""

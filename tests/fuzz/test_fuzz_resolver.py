@@ -8,8 +8,8 @@ from tests.fuzz.changes import damaged
 from tests.fuzz.rounds import rounds
 from tests.unit.worker.network.dns.samples import ForwardQuery, answer, web_zone
 
-from swarmnet.core.network.dns_messages import SERVFAIL, Query, alias_response, with_name
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.messages import SERVFAIL, Query, alias_response, with_name
+from swarmnet.core.network.dns.names import View
 
 VIEW = View("web-1", (), (web_zone(),))
 

@@ -17,8 +17,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.ids import NO_SERVICE
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox, LocalEndpoint
 from swarmnet.core.network.endpoints import Endpoint, mac_of, paired_ipv6
-from swarmnet.core.network.enforcement.rules import NetworkPolicy, policy_of
-from swarmnet.core.network.policy import ATTACHED, OPTION, parse_rules
+from swarmnet.core.network.rules.network_elements import NetworkPolicy, policy_of
+from swarmnet.core.network.rules.policy import ATTACHED, OPTION, parse_rules
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 NETWORK_NAME: Final = "back"

@@ -13,8 +13,8 @@ from tests.kernel.test_path_probes import pair as pair  # noqa: PLC0414
 from tests.kernel.test_port_lock import disable_port_locking
 
 from swarmnet.api.v1.types_pb2 import CONDITION_KIND_WRONG_SOURCE as WRONG_SOURCE
-from swarmnet.core.network.conditions import describe
 from swarmnet.core.network.datapath.desired import Peer
+from swarmnet.core.network.faults.conditions import describe
 from swarmnet.worker.network.paths import sockets
 
 UNBOUND = {"binds_plain": False}

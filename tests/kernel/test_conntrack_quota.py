@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from tests.kernel.hosts import PLAIN_PORT, TASK_PORT, Lab, desired, task_id, task_ip, udp_ports
 
-from swarmnet.core.network.firewall import quotas
-from swarmnet.core.network.firewall.quotas import nat_port_quota
+from swarmnet.core.network.nat import quotas
+from swarmnet.core.network.nat.quotas import nat_port_quota
 from swarmnet.worker.network.netlink import conntrack_settings
 from swarmnet.worker.network.netlink.rtnetlink import SOURCE_PORTS
 from swarmnet.worker.network.overlay.namespaces import Namespaces

@@ -17,9 +17,9 @@ from tests.kernel.test_published_ports import (
 )
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.conditions import kind_name
-from swarmnet.core.network.conntrack_table import HOLD_S
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
+from swarmnet.core.network.faults.conditions import kind_name
+from swarmnet.core.network.firewall.conntrack_table import HOLD_S
 from swarmnet.host.system import conntrack_size
 from swarmnet.worker.network.datapath import fixed_tables
 from swarmnet.worker.network.nat import conntrack_watch

@@ -38,13 +38,13 @@ from tests.kernel.hosts import (
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.layout import Layout, layout
+from swarmnet.core.network.datapath.mtu import Framing
 from swarmnet.core.network.datapath.plan import Step, plan
 from swarmnet.core.network.datapath.xfrm import peer_policy
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.derivation import Derivation, esp_key, spi
 from swarmnet.core.network.keys.epochs import Epoch, Role
 from swarmnet.core.network.keys.pair_key import PairKey
-from swarmnet.core.network.mtu import Framing
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.datapath import writer
 from swarmnet.worker.network.datapath.datapath import Capability

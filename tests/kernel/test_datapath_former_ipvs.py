@@ -14,7 +14,7 @@ from tests.kernel.test_datapath_balancers import TASKS, WEB, Task, answered_by, 
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import Balancer, VirtualIp
-from swarmnet.core.network.firewall.balancer import list_rules
+from swarmnet.core.network.nat.balancer import list_rules
 from swarmnet.worker.network.firewall import xtables
 
 __all__ = ["server", "task"]

@@ -30,7 +30,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.firewall.egress import egress_rules
+from swarmnet.core.network.nat.egress import egress_rules
 from swarmnet.worker.network.datapath.datapath import Datapath
 from swarmnet.worker.network.firewall.firewall import Nftables
 from swarmnet.worker.network.netlink import rtnetlink as rt

@@ -11,8 +11,8 @@ from tests.kernel.test_egress_policy import FAR, FAR_V6, NODE, Scene, scene
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.flows_pb2 import VERDICT_ALLOWED, VERDICT_WOULD_DENY, FlowsQuestion
-from swarmnet.core.network.enforcement.resolved_names import BUDGET, PER_NAME
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.policy import Mode
+from swarmnet.core.network.rules.resolved_names import BUDGET, PER_NAME
 
 __all__ = ["scene"]
 

@@ -29,10 +29,10 @@ from swarmnet.api.v1.flows_pb2 import VERDICT_ALLOWED, VERDICT_DENIED, VERDICT_W
 from swarmnet.core.abilities import Ability
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import HostPort
-from swarmnet.core.network.dns_names import View
-from swarmnet.core.network.egress_policy import allowing_rule, parse_rules
-from swarmnet.core.network.enforcement.egress import TABLE_NAME, EgressPolicy
-from swarmnet.core.network.policy import PROTOCOLS, Mode
+from swarmnet.core.network.dns.names import View
+from swarmnet.core.network.rules.egress_elements import TABLE_NAME, EgressPolicy
+from swarmnet.core.network.rules.egress_policy import allowing_rule, parse_rules
+from swarmnet.core.network.rules.policy import PROTOCOLS, Mode
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.firewall import libnftables

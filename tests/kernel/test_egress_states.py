@@ -13,7 +13,7 @@ from tests.kernel.test_egress_gate import listening
 from tests.kernel.test_egress_policy import FAR, Scene
 
 from swarmnet.cli.lab.demo.wire import checksum, ipv4
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.policy import Mode
 
 Address = tuple[str, int]
 DATA = b"data for an outside host"

@@ -41,9 +41,9 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT, FALLBACK_SOURCE_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired, Fallback
 from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK
-from swarmnet.core.network.firewall import published_ports
 from swarmnet.core.network.keys.derivation import FALLBACK_BIT
 from swarmnet.core.network.keys.epochs import Epoch
+from swarmnet.core.network.nat import published_ports
 from swarmnet.worker.network.ipsec import probes, steering
 
 pytestmark = pytest.mark.kernel

@@ -32,11 +32,11 @@ from swarmnet.cli.lab.demo.attacks import count_drops
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.firewall.egress import egress_rules, is_input_from_sandboxes, isolation_rules
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD
 from swarmnet.core.network.firewall.model import RuleSet
-from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
-from swarmnet.core.network.firewall.quotas import Reassembly, conntrack_quota, fragment_quota
+from swarmnet.core.network.nat.egress import egress_rules, is_input_from_sandboxes, isolation_rules
+from swarmnet.core.network.nat.published_ports import PortForward, port_rules
+from swarmnet.core.network.nat.quotas import Reassembly, conntrack_quota, fragment_quota
 from swarmnet.worker.network.firewall.firewall import (
     Firewall,
     Iptables,

@@ -16,7 +16,7 @@ from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.firewall import quotas
+from swarmnet.core.network.nat import quotas
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.netlink import conntrack_settings
 

@@ -21,8 +21,8 @@ from tests.waiting import eventually
 
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.firewall import quotas
-from swarmnet.core.network.firewall.quotas import TIMEOUT_TABLE, conntrack_quota
+from swarmnet.core.network.nat import quotas
+from swarmnet.core.network.nat.quotas import TIMEOUT_TABLE, conntrack_quota
 from swarmnet.worker.network.netlink import conntrack_settings
 
 __all__ = ["hosts"]

@@ -17,7 +17,7 @@ from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.flows_pb2 import VERDICT_DENIED, VERDICT_WOULD_DENY
 from swarmnet.core.network.datapath.balancing import HostPort, VirtualIp
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.policy import Mode
 from swarmnet.worker.network.netlink.netlink import family_of
 
 KINDS = ("tcp", "udp", "unconnected udp")

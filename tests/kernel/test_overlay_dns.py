@@ -21,7 +21,7 @@ from tests.unit.worker.network.dns.test_resolver import outcome_of, respond
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import RESOLVER_ADDRESS
-from swarmnet.core.network.dns_names import View, Zone
+from swarmnet.core.network.dns.names import View, Zone
 from swarmnet.worker.network.desired_state import networks_of
 from swarmnet.worker.network.dns import upstream
 from swarmnet.worker.network.dns.host_config import HostFiles

@@ -20,8 +20,8 @@ from tests.kernel.hosts import (
 )
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.conditions import kind_name, subject_of
 from swarmnet.core.network.datapath.desired import Fallback
+from swarmnet.core.network.faults.conditions import kind_name, subject_of
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes

@@ -23,11 +23,11 @@ from tests.kernel.policies import NETWORK_NAME, Rules, Task, deploy, make_policy
 
 from swarmnet.api.v1.flows_pb2 import FlowsQuestion, Verdict
 from swarmnet.core.abilities import Ability
-from swarmnet.core.network import policy
 from swarmnet.core.network.datapath.balancing import VirtualIp
 from swarmnet.core.network.datapath.desired import network_name
 from swarmnet.core.network.enforcement import ruleset
 from swarmnet.core.network.enforcement.ruleset import MAX_FLOWS
+from swarmnet.core.network.rules import policy
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.overlay.links import Links
 

@@ -28,7 +28,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.limits import ESP_IN_UDP_PORT, FALLBACK_SOURCE_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.firewall.model import RuleSet
-from swarmnet.core.network.port_sources import admits
+from swarmnet.core.network.rules.port_sources import admits
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.firewall.quota_drops import PORT_SOURCES
 from swarmnet.worker.network.nat import host_ports

@@ -35,7 +35,7 @@ from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
-from swarmnet.core.network.firewall import quotas
+from swarmnet.core.network.nat import quotas
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink

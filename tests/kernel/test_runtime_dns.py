@@ -26,10 +26,10 @@ from tests.waiting import eventually
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import Balancer
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.names import View
 from swarmnet.core.network.firewall import dns_capture
-from swarmnet.core.network.firewall.balancer import map_rules
 from swarmnet.core.network.firewall.nftables import transaction
+from swarmnet.core.network.nat.balancer import map_rules
 from swarmnet.worker.network.dns import runtime_dns
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.resolver import Resolvers

@@ -29,7 +29,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import RetiredBackend, VirtualIp
 from swarmnet.core.network.datapath.desired import ForeignNamespace
-from swarmnet.core.network.firewall import usage
+from swarmnet.core.network.nat import usage
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink.netlink import Netlink, family_of

@@ -1,4 +1,4 @@
-/* A model of encrypting a running network: core/network/steps.py, manager/network/steps.py and
+/* A model of encrypting a running network: core/network/changes/steps.py, manager/network/steps.py and
  * worker/network/keys/switched_networks.py.
  *
  * Two workers are arbitrarily slow: one may apply an assignment long after it was replaced. Workers restart, are

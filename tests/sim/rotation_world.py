@@ -32,9 +32,9 @@ from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.limits import MAX_LIVE_EPOCHS
 from swarmnet.core.network.datapath.xfrm import Direction, Policy, Sa, SaId, fingerprint
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, spi, split_spi
+from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.network.keys.epoch_pair_keys import decode
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.standing import up

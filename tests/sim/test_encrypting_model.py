@@ -11,8 +11,8 @@ from tests.unit import local_raft as local
 from tests.unit.manager.network.steps_swarm import NET, Swarm
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import steps
-from swarmnet.core.network.encrypting import stage_of
+from swarmnet.core.network.changes import steps
+from swarmnet.core.network.changes.encrypting import stage_of
 from swarmnet.worker.network.interface import AssignedNetwork, NetworkAssignment
 from swarmnet.worker.network.keys.switched_networks import SwitchedNetworks
 

@@ -8,7 +8,7 @@ from tests.sim.cluster import NETWORK, settled, signed
 from tests.sim.gossip_wire import Wire
 
 from swarmnet.core.ids import make_id, make_task_id, service_mark
-from swarmnet.core.network.dns_names import select_backends
+from swarmnet.core.network.dns.names import select_backends
 from swarmnet.core.network.gossip.limits import MAX_OWN_DELTAS
 
 WEB = make_id(b"w" * 16)

@@ -15,12 +15,12 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.limits import EPOCHS_SKIPPED
-from swarmnet.core.network import egress_policy, policy
-from swarmnet.core.network.encrypting import progress_word
-from swarmnet.core.network.entitlement import holders, may_hold_networks, recipients, scopes_of
+from swarmnet.core.network.changes.encrypting import progress_word
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.entitlement import holders, may_hold_networks, recipients, scopes_of
 from swarmnet.core.network.keys.skipped_nodes import skipped
+from swarmnet.core.network.rules import egress_policy, policy
 from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.store.events import CollectedEvents, Facts, Subject
 from swarmnet.core.store.key_reasons import KeyReason

@@ -11,9 +11,9 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.audit import Audit
 from swarmnet.core.identity.clients import client_conflict_keys
-from swarmnet.core.network.addresses import TakenAddresses
+from swarmnet.core.network.addressing.addresses import TakenAddresses
+from swarmnet.core.network.addressing.numbering import Numbering
 from swarmnet.core.network.index import EndpointIndex
-from swarmnet.core.network.numbering import Numbering
 from swarmnet.core.orchestrator.last_rules import LastRules
 from swarmnet.core.orchestrator.placement import Placement, node_conflict_keys
 from swarmnet.core.orchestrator.references import References, service_conflict_keys

@@ -16,7 +16,7 @@ from prometheus_client.core import (
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
-from swarmnet.core.network.conditions import current, kind_name, subject_of
+from swarmnet.core.network.faults.conditions import current, kind_name, subject_of
 from swarmnet.core.orchestrator.task_table import all_tasks
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import seconds

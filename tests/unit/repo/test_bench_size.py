@@ -6,7 +6,7 @@ from bench.size.state import Shape, make
 from tests.permissive import trusting_orchestrator
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction

@@ -131,9 +131,9 @@ REVIEWED: Final = {
     ("cli/commands/swarm/command.py", "--force-new-cluster"): "The option itself.",
     # Workers, which hold no cluster state
     ("cli/doctor/swarm_health.py", "Run `swarmnet info` on that host"): "A worker is down.",
-    ("core/network/encrypting.py", "Start that worker."): "The same.",
+    ("core/network/changes/encrypting.py", "Start that worker."): "The same.",
     (
-        "core/network/encrypting.py",
+        "core/network/changes/encrypting.py",
         "Wait. If a node stays listed",
     ): "A restore brought back a removed worker.",
     (

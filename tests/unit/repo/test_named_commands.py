@@ -37,7 +37,7 @@ NEEDS_NO_QUOTES: Final = {
     "cli/commands/swarm/ca.py": {"kind"},
     "cli/doctor/programs.py": {"' '.join(dict.fromkeys((_ALL.get(name, name) for name in names)))"},
     "cli/doctor/host_checks.py": {"kind", "modules"},
-    "core/network/firewall/egress.py": {"e"},  # in an nft rule, not a command
+    "core/network/nat/egress.py": {"e"},  # in an nft rule, not a command
     "host/system/kernel_setup.py": {"argument", "modules", "package", "system.manager"},
     "host/node/enrol.py": {"wanted"},
     "manager/specs/lookup.py": {"command"},
@@ -47,8 +47,8 @@ NEEDS_NO_QUOTES: Final = {
     "cli/commands/swarm/command.py": {"token"},
     "cli/docker_api/networks.py": {"min(others)"},
     "cli/doctor/swarm_health.py": {"name"},
-    "core/network/nat_causes.py": {"public"},
-    "core/network/networks.py": {"option", "request.name"},
+    "core/network/faults/nat_causes.py": {"public"},
+    "core/network/addressing/networks.py": {"option", "request.name"},
     "manager/control/configs.py": {"request.name"},
     "manager/control/networks.py": {"name"},
     "manager/control/node_queries/service_path.py": {"name"},

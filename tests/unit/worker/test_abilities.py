@@ -17,7 +17,7 @@ from swarmnet.api.v1.local_pb2 import LocalInfo
 from swarmnet.cli.doctor.abilities import findings
 from swarmnet.core.abilities import Ability, report
 from swarmnet.core.errors import NotSupportedHere
-from swarmnet.core.network.conditions import describe
+from swarmnet.core.network.faults.conditions import describe
 from swarmnet.host.system import distribution, kernel_setup
 from swarmnet.worker import abilities
 from swarmnet.worker.network.datapath.datapath import Capability

@@ -13,7 +13,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.desired import Desired, ForeignNamespace, sandbox_name
 from swarmnet.core.network.datapath.egress import EgressPool
 from swarmnet.core.network.datapath.layout import LayoutCache
-from swarmnet.core.network.dns_names import Zone
+from swarmnet.core.network.dns.names import Zone
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.assignment import AssignmentCache, split_assignment
 from swarmnet.worker.network.desired_state import DesiredNetworks, DesiredSandboxes

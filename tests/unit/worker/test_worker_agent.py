@@ -24,7 +24,7 @@ from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.balancing import MeshPort
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.names import View
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.epochs import Epochs

@@ -36,7 +36,7 @@ from swarmnet.core.errors import (
     SwarmScoped,
 )
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.names import View
 from swarmnet.core.status import TRAILER, decode
 from swarmnet.worker.config import Config
 from swarmnet.worker.local import NOT_A_MANAGER, make_server

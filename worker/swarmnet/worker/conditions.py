@@ -9,7 +9,7 @@ import structlog
 
 from swarmnet.api.v1.types_pb2 import NodeCondition
 from swarmnet.core.limits import MAX_CONDITIONS_OF_A_KIND
-from swarmnet.core.network.conditions import describe
+from swarmnet.core.network.faults.conditions import describe
 
 log = structlog.get_logger()
 

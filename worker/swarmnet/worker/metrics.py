@@ -11,8 +11,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from swarmnet.api.v1.local_pb2 import StoreStatus
 from swarmnet.api.v1.types_pb2 import NodeState
-from swarmnet.core.network.conditions import kind_name, subject_of
 from swarmnet.core.network.enforcement.ruleset import SKIPPED, VERDICTS
+from swarmnet.core.network.faults.conditions import kind_name, subject_of
 from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.core.network.kvstore.overview import own_conditions
 from swarmnet.core.text.timestamps import seconds

@@ -21,7 +21,7 @@ from swarmnet.cli.output.printing import (
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.compat.version import format_version
 from swarmnet.core.errors import SwarmnetError, Unavailable
-from swarmnet.core.network.conditions import describe
+from swarmnet.core.network.faults.conditions import describe
 from swarmnet.core.text.lists import first_few
 
 _ROLES: Final = {types_pb2.ROLE_MANAGER: "manager", types_pb2.ROLE_WORKER: "worker"}

@@ -42,8 +42,8 @@ from swarmnet.core.abilities import Ability, explain
 from swarmnet.core.errors import NotAManager, NotSupportedHere
 from swarmnet.core.identity.hosts import NamedNode
 from swarmnet.core.limits import APPLIED_WAIT_S
-from swarmnet.core.network import conditions
-from swarmnet.core.network.nat_causes import NatCauses
+from swarmnet.core.network.faults import conditions
+from swarmnet.core.network.faults.nat_causes import NatCauses
 from swarmnet.core.orchestrator.departures import departure_word
 
 NODES: Final = Listing(

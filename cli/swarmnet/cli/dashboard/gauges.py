@@ -9,7 +9,7 @@ from typing import Final, TypeAlias, TypedDict
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.encryption import dropped_plaintext
 from swarmnet.cli.dashboard.snapshot import Snapshot
-from swarmnet.core.network.tunnel_totals import sums_in
+from swarmnet.core.network.paths.tunnel_totals import sums_in
 
 MAX_SAMPLES: Final = 150
 """Number of samples kept. This covers ten minutes if the nodes respond promptly."""

@@ -10,7 +10,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.flows import flow_row
 from swarmnet.cli.dashboard.snapshot import memoized
-from swarmnet.core.network.policy import mode_of
+from swarmnet.core.network.rules.policy import mode_of
 from swarmnet.core.text.lists import first_few
 
 MAX_EDGES: Final = 150

@@ -24,7 +24,7 @@ from swarmnet.cli.output.durations import now_s
 from swarmnet.client.client import Client
 from swarmnet.client.read_only import ReadOnlyClient
 from swarmnet.core.errors import MissedChanges, SwarmnetError
-from swarmnet.core.network.policy import Mode, mode_of
+from swarmnet.core.network.rules.policy import Mode, mode_of
 from swarmnet.core.orchestrator import service_egress
 
 _RAFT_S: Final = 2.0

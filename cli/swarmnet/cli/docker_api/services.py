@@ -30,7 +30,7 @@ from swarmnet.core.docker.service_request import choice, service_request
 from swarmnet.core.docker.services import FILTERS, sent_spec_document, service_document
 from swarmnet.core.errors import NotFound, SwarmnetError
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network import policy
+from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator.access_changes import describe_failed_confirmation, describe_unconfirmed
 
 ROUTES: Final = web.RouteTableDef()

@@ -11,7 +11,7 @@ from swarmnet.cli.doctor.findings import Finding
 from swarmnet.cli.output.printing import echo
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
-from swarmnet.core.network.beside_docker import Conflict, DockerSwarm
+from swarmnet.core.network.faults.beside_docker import Conflict, DockerSwarm
 from swarmnet.core.text import hostport
 from swarmnet.host.system import docker_swarm
 

@@ -8,8 +8,8 @@ from typing import Final
 
 from swarmnet.api.v1.types_pb2 import CONDITION_KIND_PACKET_LOSS, NodeCondition
 from swarmnet.cli.doctor.findings import Finding
-from swarmnet.core.network.conditions import describe, packet_loss
-from swarmnet.core.network.nat_causes import NatCause
+from swarmnet.core.network.faults.conditions import describe, packet_loss
+from swarmnet.core.network.faults.nat_causes import NatCause
 
 _Reported = tuple[NodeCondition, str, str, NatCause | None]
 _SHOWN: Final = 2

@@ -20,7 +20,7 @@ from swarmnet.cli.doctor.findings import Finding, State
 from swarmnet.cli.doctor.rulesets import BaseChain, Packet, iptables_chains, nftables_chains
 from swarmnet.core import limits
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.firewall.egress import EGRESS_TABLE
+from swarmnet.core.network.nat.egress import EGRESS_TABLE
 
 
 class Host(NamedTuple):

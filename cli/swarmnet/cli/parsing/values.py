@@ -9,8 +9,8 @@ from typing import Final, Literal, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.ipam import is_address
-from swarmnet.core.network.port_sources import parse_sources
+from swarmnet.core.network.addressing.ipam import is_address
+from swarmnet.core.network.rules.port_sources import parse_sources
 from swarmnet.core.text.quantities import size_bytes
 
 _PROTOCOLS: Final = {"tcp": types.PORT_PROTOCOL_TCP, "udp": types.PORT_PROTOCOL_UDP}

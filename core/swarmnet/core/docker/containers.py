@@ -12,7 +12,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument, SwarmScoped
 from swarmnet.core.limits import MAX_NAME_LENGTH
-from swarmnet.core.network.dns_names import is_domain_name
+from swarmnet.core.network.dns.names import is_domain_name
 from swarmnet.core.network.endpoints import MAX_NAMES_BYTES
 from swarmnet.core.network.leases import Identity
 

@@ -13,7 +13,7 @@ from swarmnet.core.docker.objects import Document, format_time, ordered
 from swarmnet.core.docker.streams import parse_until
 from swarmnet.core.docker.tasks import full_name
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.ipam import check_families, check_scope, subnet_document
+from swarmnet.core.network.addressing.ipam import check_families, check_scope, subnet_document
 from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.text.timestamps import seconds
 

@@ -24,9 +24,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.source_label import explained_label, source_warnings
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network import egress_policy, policy
-from swarmnet.core.network.ipam import is_address
-from swarmnet.core.network.port_sources import parse_sources, refuse_url
+from swarmnet.core.network.addressing.ipam import is_address
+from swarmnet.core.network.rules import egress_policy, policy
+from swarmnet.core.network.rules.port_sources import parse_sources, refuse_url
 
 ADDRESSES: Final = "swarmnet.addresses"
 LOCALITY: Final = "swarmnet.endpoint-locality"

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.port_sources import parse_sources
-from swarmnet.core.network.rule_repairs import entries
+from swarmnet.core.network.rules.port_sources import parse_sources
+from swarmnet.core.network.rules.rule_repairs import entries
 
 _PORT: Final = r":?\d{1,5}(?:/(?:tcp|udp))?"
 _IPV4: Final = r"\d+(?:\.\d+){3}(?:/\d+)?"

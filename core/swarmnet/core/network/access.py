@@ -13,11 +13,11 @@ from ipaddress import ip_network
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.addressing.networks import has_open_egress
 from swarmnet.core.network.datapath.ports import DAEMON_PORTS, closed_vxlan_ports
-from swarmnet.core.network.firewall.egress import METADATA
-from swarmnet.core.network.networks import has_open_egress
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.nat.egress import METADATA
+from swarmnet.core.network.rules import egress_policy, policy
+from swarmnet.core.network.rules.policy import Mode
 
 _EVERYWHERE: Final = ("0.0.0.0/0", "::/0")
 

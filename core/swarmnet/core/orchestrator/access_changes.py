@@ -9,7 +9,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat import wording
 from swarmnet.core.errors import NotAManager, NotSupportedHere, SwarmnetError
-from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.rules import egress_policy, policy
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.text.lists import first_few
 

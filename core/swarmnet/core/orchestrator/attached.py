@@ -13,7 +13,7 @@ from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import policy
+from swarmnet.core.network.rules import policy
 
 _RESOURCES: Final = "env mounts limits ulimits sysctls dns oom_score_adj"
 _PROCESS: Final = "user groups workdir entrypoint init no_init health stop_signal stop_grace_period"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.addresses import bare
+from swarmnet.core.network.addressing.addresses import bare
 from swarmnet.core.orchestrator.slots.updates import specs_held
 from swarmnet.core.orchestrator.tasks import is_ended
 

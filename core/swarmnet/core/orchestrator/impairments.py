@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.encrypting import needs_esp
+from swarmnet.core.network.changes.encrypting import needs_esp
 from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.store.state import Transaction
 

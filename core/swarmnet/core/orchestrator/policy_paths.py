@@ -11,10 +11,10 @@ from typing import Final, NamedTuple, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.control_pb2 import PathVerdict
 from swarmnet.api.v1.flows_pb2 import VERDICT_ALLOWED, VERDICT_DENIED, VERDICT_WOULD_DENY, Verdict
-from swarmnet.core.network import egress_policy, policy, port_sources
 from swarmnet.core.network.access import Access, Reason
 from swarmnet.core.network.datapath.egress import USUAL_SUBNET
 from swarmnet.core.network.datapath.ports import host_subnet, is_published_on
+from swarmnet.core.network.rules import egress_policy, policy, port_sources
 
 _Protocol: TypeAlias = types.RuleProtocol.ValueType
 _Decision = tuple[Verdict.ValueType, str]

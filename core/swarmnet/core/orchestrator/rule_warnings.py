@@ -9,10 +9,10 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network import egress_policy, policy
-from swarmnet.core.network.rule_repairs import listed
-from swarmnet.core.network.rule_urls import WELL_KNOWN_PORTS
-from swarmnet.core.network.shared_domains import is_shared
+from swarmnet.core.network.rules import egress_policy, policy
+from swarmnet.core.network.rules.rule_repairs import listed
+from swarmnet.core.network.rules.rule_urls import WELL_KNOWN_PORTS
+from swarmnet.core.network.rules.shared_domains import is_shared
 
 Exists: TypeAlias = Callable[[str], bool | None]
 """A function that reports whether a service of some name exists, or returns None if it cannot tell."""

@@ -1,13 +1,13 @@
-"""The egress mode and rules in a service's spec. core/network/egress_policy.py defines the rules."""
+"""The egress mode and rules in a service's spec. core/network/rules/egress_policy.py defines the rules."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import egress_policy
 from swarmnet.core.network.access import Access, access_of
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules import egress_policy
+from swarmnet.core.network.rules.policy import Mode
 
 
 def mode_of(spec: types.ServiceSpec) -> Mode:

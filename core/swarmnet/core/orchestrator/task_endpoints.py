@@ -7,7 +7,7 @@ that is being stopped can still answer. These endpoints are not stored: starting
 from __future__ import annotations
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.addresses import Lease, TakenAddresses
+from swarmnet.core.network.addressing.addresses import Lease, TakenAddresses
 from swarmnet.core.network.index import EndpointIndex, endpoint_conflict_keys
 from swarmnet.core.orchestrator.attached import task_view
 from swarmnet.core.orchestrator.fixed_addresses import reserved_by

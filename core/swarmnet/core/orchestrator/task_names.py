@@ -10,9 +10,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH, service_mark
 from swarmnet.core.limits import MAX_NAME_LENGTH
-from swarmnet.core.network.addresses import bare
-from swarmnet.core.network.dns_names import UNCONNECTED_ADDRESS, is_domain_name
-from swarmnet.core.network.extra_hosts import host_pairs
+from swarmnet.core.network.addressing.addresses import bare
+from swarmnet.core.network.dns.names import UNCONNECTED_ADDRESS, is_domain_name
+from swarmnet.core.network.rules.extra_hosts import host_pairs
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.templates import OPENING, expand, task_context
 

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from swarmnet.core.network.conntrack_table import Size, wanted_size
+from swarmnet.core.network.firewall.conntrack_table import Size, wanted_size
 
 SYSCTL: Final = Path("/proc/sys")
 _NAMES: Final = ("net.netfilter.nf_conntrack_max", "net.netfilter.nf_conntrack_buckets")

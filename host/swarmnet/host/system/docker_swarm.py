@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.network.beside_docker import DOCKER_PORTS, DockerSwarm, swarm_of
+from swarmnet.core.network.faults.beside_docker import DOCKER_PORTS, DockerSwarm, swarm_of
 from swarmnet.core.text import hostport
 
 ENGINE: Final = Path("/run/docker.sock")

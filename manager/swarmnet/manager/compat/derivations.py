@@ -14,9 +14,9 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.network.entitlement import holders
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.entitlement import holders
 from swarmnet.core.store.state import State, Transaction
 
 _PAIRS: Final = types.KEY_DERIVATION_PAIRS

@@ -9,10 +9,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled, managers_without
 from swarmnet.core.compat.version import describe_node, format_version
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.network import policy
-from swarmnet.core.network.extra_hosts import HOST_GATEWAY
-from swarmnet.core.network.ipam import allocatable_range
-from swarmnet.core.network.networks import lanes_of
+from swarmnet.core.network.addressing.ipam import allocatable_range
+from swarmnet.core.network.addressing.networks import lanes_of
+from swarmnet.core.network.rules import policy
+from swarmnet.core.network.rules.extra_hosts import HOST_GATEWAY
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.constraints import parse_constraints
 from swarmnet.core.orchestrator.image_names import HOST

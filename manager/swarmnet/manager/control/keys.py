@@ -8,10 +8,10 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.encrypting import needs_esp
-from swarmnet.core.network.entitlement import entitled, holders, may_hold_networks
+from swarmnet.core.network.changes.encrypting import needs_esp
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.down_holders import describe_standing, urgency
+from swarmnet.core.network.keys.entitlement import entitled, holders, may_hold_networks
 from swarmnet.core.network.keys.rotation import terms_of
 from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.network.keys.standing import is_up, standing

@@ -10,14 +10,14 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InUse
-from swarmnet.core.network.index import EndpointIndex
-from swarmnet.core.network.networks import (
+from swarmnet.core.network.addressing.networks import (
     build_network,
     check_lanes_apply,
     check_request,
     is_as_requested,
     is_encrypted,
 )
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.updates import is_paused
 from swarmnet.core.orchestrator.task_table import find_task

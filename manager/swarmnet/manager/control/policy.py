@@ -9,9 +9,9 @@ from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network import policy
+from swarmnet.core.network.addressing.networks import check_policy_applies, set_mtu
 from swarmnet.core.network.index import EndpointIndex
-from swarmnet.core.network.networks import check_policy_applies, set_mtu
+from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.calls import call_of

@@ -10,7 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NotFound
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
-from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.rules import egress_policy, policy
 from swarmnet.core.orchestrator import policy_paths
 from swarmnet.core.orchestrator.attached import attached_spec
 from swarmnet.core.orchestrator.service_egress import access_of_service

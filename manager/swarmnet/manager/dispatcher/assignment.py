@@ -17,12 +17,12 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.identity.roles import is_being_promoted
 from swarmnet.core.ids import service_mark
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S
-from swarmnet.core.network import policy
-from swarmnet.core.network.beside_docker import IMPORTED_LABEL
-from swarmnet.core.network.entitlement import holders, may_hold_networks, scopes_of
+from swarmnet.core.network.faults.beside_docker import IMPORTED_LABEL
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.entitlement import holders, may_hold_networks, scopes_of
 from swarmnet.core.network.keys.skipped_nodes import skipped
+from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.last_rules import task_rules
 from swarmnet.core.orchestrator.placement import Placement, is_on_node

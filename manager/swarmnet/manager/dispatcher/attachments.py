@@ -32,8 +32,8 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
-from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses
-from swarmnet.core.network.dns_names import check_names
+from swarmnet.core.network.addressing.addresses import TakenAddresses, bare, fixed_addresses
+from swarmnet.core.network.dns.names import check_names
 from swarmnet.core.orchestrator.attached import (
     EXTERNAL_IMAGE,
     RUN_SPEC_FIELDS,

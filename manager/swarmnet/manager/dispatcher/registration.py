@@ -22,9 +22,9 @@ from swarmnet.core.identity.listed_keys import Credential, awaits_report, confir
 from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import NODE_DESCRIPTION_BYTES
+from swarmnet.core.network.faults.nat_causes import USE_VPN, seen_public_address
 from swarmnet.core.network.gossip.wire_ids import Malformed, check_address
 from swarmnet.core.network.keys.pair_key import check_public, check_signing_key
-from swarmnet.core.network.nat_causes import USE_VPN, seen_public_address
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text import hostport
 from swarmnet.manager.cluster.cluster_version import guard_admission

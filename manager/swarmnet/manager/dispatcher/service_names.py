@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.ids import NO_SERVICE, STACK_LABEL, service_mark
-from swarmnet.core.network.addresses import bare
+from swarmnet.core.network.addressing.addresses import bare
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.last_rules import ruling_spec
 from swarmnet.core.orchestrator.references import References

@@ -12,8 +12,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import MAX_LIVE_EPOCHS, MAX_NETWORKS, MAX_NODES
-from swarmnet.core.network.entitlement import holders
 from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.entitlement import holders
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES
 from swarmnet.core.network.keys.rotation import Ack
 from swarmnet.core.network.keys.standing import standing

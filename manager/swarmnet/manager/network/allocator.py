@@ -14,10 +14,16 @@ from collections.abc import Iterator
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists
 from swarmnet.core.limits import ADDRESS_POOL, MAX_NETWORKS, MAX_NODES, SUBNET_PREFIX_LENGTH
-from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses, next_index, unrouted_subnet
+from swarmnet.core.network.addressing.addresses import (
+    TakenAddresses,
+    bare,
+    fixed_addresses,
+    next_index,
+    unrouted_subnet,
+)
+from swarmnet.core.network.addressing.networks import lanes_of, set_index
+from swarmnet.core.network.addressing.numbering import Numbering, TakenBlocks
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.core.network.networks import lanes_of, set_index
-from swarmnet.core.network.numbering import Numbering, TakenBlocks
 from swarmnet.core.store.state import Transaction
 
 

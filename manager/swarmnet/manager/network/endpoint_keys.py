@@ -27,7 +27,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.moment import steady
-from swarmnet.core.network.addresses import bare
+from swarmnet.core.network.addressing.addresses import bare
 from swarmnet.core.network.endpoints import Endpoint, public_key, sign_all
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.vouchers import vouch

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import FailedPrecondition, SwarmScoped
-from swarmnet.core.network.dns_names import check_names
+from swarmnet.core.network.dns.names import check_names
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.network.allocator import AddressAllocator

@@ -19,7 +19,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.moment import steady
-from swarmnet.core.network.encrypting import needs_esp
+from swarmnet.core.network.changes.encrypting import needs_esp
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.epoch_pair_keys import decode, encode
 from swarmnet.core.network.keys.pair_key import check_public

@@ -16,10 +16,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.identity.node_status import absence_of
 from swarmnet.core.limits import EPOCH_SECRET_BYTES
-from swarmnet.core.network.entitlement import holders, may_gossip, may_hold_networks, scopes_of
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys import rotation, rotation_budget
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.entitlement import holders, may_gossip, may_hold_networks, scopes_of
 from swarmnet.core.network.keys.rotation import ScopeTimers, Terms, terms_of
 from swarmnet.core.network.keys.standing import (
     is_up,

@@ -17,10 +17,10 @@ from typing import Final, NamedTuple, cast
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.limits import MAX_CONDITIONS_OF_A_KIND, QUIC_MTU
-from swarmnet.core.network.encrypting import needs_esp
-from swarmnet.core.network.entitlement import holders, may_hold_networks
+from swarmnet.core.network.changes.encrypting import needs_esp
+from swarmnet.core.network.datapath.mtu import Framing, narrow_paths, widest_own_mtu
 from swarmnet.core.network.index import EndpointIndex
-from swarmnet.core.network.mtu import Framing, narrow_paths, widest_own_mtu
+from swarmnet.core.network.keys.entitlement import holders, may_hold_networks
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue

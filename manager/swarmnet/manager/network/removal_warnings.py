@@ -7,9 +7,9 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.identity.node_status import has_left
-from swarmnet.core.network.encrypting import needs_esp
+from swarmnet.core.network.changes.encrypting import needs_esp
+from swarmnet.core.network.faults.stray_plaintext import STOP_TASKS
 from swarmnet.core.network.index import EndpointIndex
-from swarmnet.core.network.stray_plaintext import STOP_TASKS
 from swarmnet.core.store.state import State
 from swarmnet.core.text.lists import first_few
 

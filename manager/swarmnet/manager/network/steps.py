@@ -14,13 +14,13 @@ from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import FailedPrecondition, one_line
 from swarmnet.core.identity.node_status import has_left
-from swarmnet.core.network import steps
-from swarmnet.core.network.encrypting import Stage, needs_esp, progress_word, stage_of
-from swarmnet.core.network.entitlement import View, holders
+from swarmnet.core.network.changes import steps
+from swarmnet.core.network.changes.encrypting import Stage, needs_esp, progress_word, stage_of
+from swarmnet.core.network.datapath.mtu import fitting_mtus, smallest_mtu
 from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.network.keys.entitlement import View, holders
 from swarmnet.core.network.keys.rotation import RETIRE, STABLE
 from swarmnet.core.network.keys.standing import is_up
-from swarmnet.core.network.mtu import fitting_mtus, smallest_mtu
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.network.acks import Acknowledgements
 

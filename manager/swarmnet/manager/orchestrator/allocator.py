@@ -9,7 +9,7 @@ from typing import cast
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat import wording
-from swarmnet.core.network.addresses import TakenAddresses
+from swarmnet.core.network.addressing.addresses import TakenAddresses
 from swarmnet.core.orchestrator.fixed_addresses import reserved_by, uses_address
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_reasons import set_task_message

@@ -10,7 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, SwarmnetError
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network.addresses import TakenAddresses, bare, fixed_addresses
+from swarmnet.core.network.addressing.addresses import TakenAddresses, bare, fixed_addresses
 from swarmnet.core.orchestrator.fixed_addresses import (
     check_single_task,
     has_address,

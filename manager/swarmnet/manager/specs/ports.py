@@ -16,9 +16,9 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from swarmnet.core.limits import PUBLISHED_PORT_FIRST, PUBLISHED_PORT_LAST
+from swarmnet.core.network.addressing.networks import ENCRYPTED
 from swarmnet.core.network.datapath.ports import host_subnet, reserved_port_use
-from swarmnet.core.network.networks import ENCRYPTED
-from swarmnet.core.network.port_sources import parse_sources
+from swarmnet.core.network.rules.port_sources import parse_sources
 from swarmnet.core.orchestrator.references import References, port_entry, services_using
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.ids import new_id

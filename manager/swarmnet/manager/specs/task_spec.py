@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import check_name
-from swarmnet.core.network.extra_hosts import HOST_GATEWAY
+from swarmnet.core.network.rules.extra_hosts import HOST_GATEWAY
 from swarmnet.core.orchestrator.generic_resources import parse_wanted
 from swarmnet.core.orchestrator.log_options import FILE_DRIVERS, rotation
 from swarmnet.core.orchestrator.mounts import check_options

@@ -9,11 +9,11 @@ from swarmnet.core import abilities
 from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
-from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.access import Access
-from swarmnet.core.network.dns_servers import address_within
-from swarmnet.core.network.encrypting import needs_esp
-from swarmnet.core.network.networks import ENCRYPTED, OPEN_EGRESS
+from swarmnet.core.network.addressing.networks import ENCRYPTED, OPEN_EGRESS
+from swarmnet.core.network.changes.encrypting import needs_esp
+from swarmnet.core.network.dns.servers import address_within
+from swarmnet.core.network.rules import egress_policy, policy
 from swarmnet.core.orchestrator.privileges import device_warnings
 from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.orchestrator.references import name_entry, services_using

@@ -26,7 +26,7 @@ from swarmnet.core.identity.listed_keys import mark_keys_stale
 from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.identity.unlock_key import UNLOCK_KEY_BYTES
 from swarmnet.core.ids import make_id
-from swarmnet.core.network.encrypting import needs_esp
+from swarmnet.core.network.changes.encrypting import needs_esp
 from swarmnet.core.network.keys.rotation import terms_of
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node

@@ -14,7 +14,7 @@ from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import Cause, FailedPrecondition
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.rules import egress_policy, policy
 from swarmnet.core.orchestrator.access_changes import describe_service_changes
 from swarmnet.manager.control.node_queries import confirmation
 

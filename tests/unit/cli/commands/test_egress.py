@@ -9,7 +9,7 @@ from tests.unit.cli.commands.test_policy import answers, run, swarm
 from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.network import policy
+from swarmnet.core.network.rules import policy
 
 __all__ = ["answers", "run", "swarm"]
 

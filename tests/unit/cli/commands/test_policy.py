@@ -14,7 +14,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_2, V0_3
-from swarmnet.core.network import policy
+from swarmnet.core.network.rules import policy
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 
 

@@ -19,7 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.stack.files import load_stack
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.policy import attached_rules
+from swarmnet.core.network.rules.policy import attached_rules
 from swarmnet.manager.store import Store
 
 FILE = """

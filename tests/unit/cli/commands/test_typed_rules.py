@@ -10,7 +10,7 @@ from tests.unit.local_raft import set_version
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.docker.option_labels import labels_with_options
-from swarmnet.core.network.policy import attached_rules
+from swarmnet.core.network.rules.policy import attached_rules
 
 FILE = """
 services:

@@ -34,7 +34,7 @@ from swarmnet.cli.dashboard.view import View, view
 from swarmnet.client.client import Client
 from swarmnet.client.control import A, Q, Rpc
 from swarmnet.core.errors import Unavailable
-from swarmnet.core.network.tunnel_totals import sums_of
+from swarmnet.core.network.paths.tunnel_totals import sums_of
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import stamp
 

@@ -12,7 +12,7 @@ import pytest
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.cli.doctor.beside_docker import findings
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.network.beside_docker import DockerSwarm
+from swarmnet.core.network.faults.beside_docker import DockerSwarm
 from swarmnet.host.system import docker_swarm
 
 MANAGER = {"LocalNodeState": "active", "Cluster": {"ID": "c", "DataPathPort": 4789}}

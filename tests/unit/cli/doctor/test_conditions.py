@@ -7,7 +7,7 @@ import pytest
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.doctor import swarm_health
-from swarmnet.core.network.conditions import describe
+from swarmnet.core.network.faults.conditions import describe
 
 BLOCKED = {"kind": "CONDITION_KIND_BLOCKED", "peer_node_id": "id1", "peer_address": "192.0.2.1"}
 

@@ -13,7 +13,7 @@ from swarmnet.cli.doctor import other_firewalls
 from swarmnet.cli.doctor.other_firewalls import Host, findings
 from swarmnet.cli.lab import profiles
 from swarmnet.core.network.firewall import iptables, nftables
-from swarmnet.core.network.firewall.egress import egress_rules
+from swarmnet.core.network.nat.egress import egress_rules
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 pytestmark = pytest.mark.extended

@@ -5,8 +5,8 @@ import pytest
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.option_labels import labels_with_options, read_option_labels
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import egress_policy, policy
-from swarmnet.core.network.port_sources import parse_sources
+from swarmnet.core.network.rules import egress_policy, policy
+from swarmnet.core.network.rules.port_sources import parse_sources
 from swarmnet.core.orchestrator.rule_warnings import service_warnings
 
 

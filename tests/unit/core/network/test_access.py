@@ -4,9 +4,9 @@ import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.access import Decision, Reason, access_of
-from swarmnet.core.network.egress_policy import parse_rule
-from swarmnet.core.network.networks import OPEN_EGRESS
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.addressing.networks import OPEN_EGRESS
+from swarmnet.core.network.rules.egress_policy import parse_rule
+from swarmnet.core.network.rules.policy import Mode
 
 VXLAN_PORT = 4800
 PLAIN = types.Network(meta={"id": "plain"})

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from swarmnet.api.v1.types_pb2 import NodeCondition
-from swarmnet.core.network.conditions import describe
-from swarmnet.core.network.conntrack_table import HOLD_S, Fill, Size, wanted_size
+from swarmnet.core.network.faults.conditions import describe
+from swarmnet.core.network.firewall.conntrack_table import HOLD_S, Fill, Size, wanted_size
 
 
 @pytest.mark.parametrize(

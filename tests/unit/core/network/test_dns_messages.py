@@ -12,7 +12,7 @@ import dns.rcode
 import pytest
 from tests.unit.worker.network.dns.samples import ForwardQuery, answer, put_service, web_zone
 
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.names import View
 
 TASKS = tuple(ip_address(f"10.0.1.{n}") for n in range(3, 203))
 ZONE = put_service(web_zone(len(TASKS)), "old")

@@ -6,7 +6,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from swarmnet.core.ids import NO_SERVICE, make_id, make_task_id, service_mark
-from swarmnet.core.network.dns_names import EndpointGroup, View, Zone, select_backends
+from swarmnet.core.network.dns.names import EndpointGroup, View, Zone, select_backends
 from swarmnet.core.network.endpoints import Endpoint, mac_of
 
 WEB, DB = make_id(b"w" * 16), make_id(b"d" * 16)

@@ -4,7 +4,7 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import entitlement
+from swarmnet.core.network.keys import entitlement
 from swarmnet.core.schema import new_state
 
 SCOPES = ("gossip", "own", "other")

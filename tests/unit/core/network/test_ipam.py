@@ -8,8 +8,8 @@ import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import ipam
-from swarmnet.core.network.addresses import Taken, check_subnets
+from swarmnet.core.network.addressing import ipam
+from swarmnet.core.network.addressing.addresses import Taken, check_subnets
 
 CIDR = "10.1.0.0/24"
 

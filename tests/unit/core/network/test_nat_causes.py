@@ -3,7 +3,7 @@
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.conditions import current, describe
+from swarmnet.core.network.faults.conditions import current, describe
 
 ESP, UDP, GOSSIP = (
     (types.TRANSPORT_ESP, 0),

@@ -8,8 +8,8 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.addresses import next_subnet
-from swarmnet.core.network.numbering import Numbering, Ranges
+from swarmnet.core.network.addressing.addresses import next_subnet
+from swarmnet.core.network.addressing.numbering import Numbering, Ranges
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, Transaction
 from swarmnet.core.text.timestamps import stamp

@@ -3,8 +3,8 @@
 import pytest
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import policy
-from swarmnet.core.network.policy import parse_rule
+from swarmnet.core.network.rules import policy
+from swarmnet.core.network.rules.policy import parse_rule
 
 TCP, UDP, ICMP = (policy.PROTOCOLS[each] for each in ("tcp", "udp", "icmp"))
 STACKS = {"Api": "", "shop_web": "shop", "shop_fake": "", "@attached": "", "@unknown": ""}

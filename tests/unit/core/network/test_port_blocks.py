@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from swarmnet.core.network.enforcement.rules import BLOCK_BITS, port_blocks
+from swarmnet.core.network.rules.network_elements import BLOCK_BITS, port_blocks
 
 _NEAR_A_BOUNDARY = st.builds(
     lambda port, bits, offset: ((port >> bits << bits) + offset) % 65536,

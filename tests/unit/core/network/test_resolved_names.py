@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from swarmnet.core.network.enforcement.resolved_names import BUDGET, PER_NAME, ResolvedNames
+from swarmnet.core.network.rules.resolved_names import BUDGET, PER_NAME, ResolvedNames
 
 
 def address(number):

@@ -3,7 +3,7 @@
 import pytest
 
 from swarmnet.core.limits import MAX_CONDITIONS_OF_A_KIND
-from swarmnet.core.network.stray_plaintext import Sender, Sightings
+from swarmnet.core.network.faults.stray_plaintext import Sender, Sightings
 
 SENDER = Sender("id", "net", "192.0.2.2")
 

@@ -9,7 +9,7 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.addresses import Taken, TakenAddresses
+from swarmnet.core.network.addressing.addresses import Taken, TakenAddresses
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.placement import Load, Placement, is_on_node
 from swarmnet.core.schema import new_state

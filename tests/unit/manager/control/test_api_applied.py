@@ -15,8 +15,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NotLeader
-from swarmnet.core.network.dns_names import Zone
-from swarmnet.core.network.endpoint_digests import differences
+from swarmnet.core.network.dns.endpoint_digests import differences
+from swarmnet.core.network.dns.names import Zone
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.control.node_queries import confirmation

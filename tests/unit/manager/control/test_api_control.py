@@ -34,9 +34,9 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.limits import RETIRE_GRACE_S
-from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.network.keys.rotation import terms_of
 from swarmnet.core.orchestrator.task_reasons import NetworkHint
 from swarmnet.core.secret import SecretBytes

@@ -28,8 +28,8 @@ from swarmnet.core.errors import (
     SwarmScoped,
 )
 from swarmnet.core.ids import NO_SERVICE, id_of_request, service_mark
-from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task, put_task
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Object, Transaction

@@ -20,12 +20,12 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_3, V0_4, V0_6
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
-from swarmnet.core.network import policy
-from swarmnet.core.network.addresses import bare, fixed_addresses
+from swarmnet.core.network.addressing.addresses import bare, fixed_addresses
 from swarmnet.core.network.assignment_deltas import Merger
-from swarmnet.core.network.beside_docker import IMPORTED_LABEL
 from swarmnet.core.network.endpoints import Endpoint, public_key, signed_names, verify
-from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.faults.beside_docker import IMPORTED_LABEL
+from swarmnet.core.network.keys.entitlement import entitled
+from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes

@@ -11,7 +11,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_5
-from swarmnet.core.network.encrypting import progress_word
+from swarmnet.core.network.changes.encrypting import progress_word
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.manager.network.acks import Acknowledgements

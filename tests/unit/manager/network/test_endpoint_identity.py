@@ -10,7 +10,7 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.addresses import MAX_FREED, Taken, TakenAddresses, bare
+from swarmnet.core.network.addressing.addresses import MAX_FREED, Taken, TakenAddresses, bare
 from swarmnet.core.network.endpoints import signed_names
 from swarmnet.core.network.kvstore.cache import StoreCache
 from swarmnet.core.orchestrator.task_names import host_entries, hostname_of

@@ -11,9 +11,9 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import MAX_COMMAND_BYTES, WORKER_ROTATION_BURST, WORKER_ROTATION_INTERVAL_S
-from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Applied, Rejected, Transaction
 from swarmnet.core.text.timestamps import duration, stamp

@@ -7,7 +7,7 @@ from tests.unit.core.test_audit import key_events
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT, V0_5
 from swarmnet.core.network.endpoints import mac_of, number_of
-from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.dispatcher.assignment import Assignments

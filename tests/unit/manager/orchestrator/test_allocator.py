@@ -11,7 +11,7 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, ResourceExhausted
-from swarmnet.core.network.addresses import bare, check_subnets, next_subnet
+from swarmnet.core.network.addressing.addresses import bare, check_subnets, next_subnet
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.manager.network.allocator import allocate_network, next_node_index

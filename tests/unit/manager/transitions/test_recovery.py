@@ -18,7 +18,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.identity.clients import is_client_accepted, put_client
 from swarmnet.core.limits import EPOCHS_SKIPPED
-from swarmnet.core.network.entitlement import may_gossip
+from swarmnet.core.network.keys.entitlement import may_gossip
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction

@@ -8,8 +8,8 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.dispatcher_pb2 import Assignment
-from swarmnet.core.network.conditions import kind_name, subject_of
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
+from swarmnet.core.network.faults.conditions import kind_name, subject_of
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths.path import TICK_S
 from swarmnet.core.network.paths.probe import HEADER_BYTES, Probe, decode, encode, greeting, headers, tag

@@ -21,12 +21,12 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox, ForeignNamespace
-from swarmnet.core.network.dns_names import View
-from swarmnet.core.network.enforcement.rules import compile_rules
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.dns.names import View
+from swarmnet.core.network.rules import egress_policy, policy
+from swarmnet.core.network.rules.network_elements import compile_rules
+from swarmnet.core.network.rules.policy import Mode
 from swarmnet.core.schema import new_state
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.attachments import Attachments

@@ -10,10 +10,10 @@ from tests.unit.datapath_cases import desired, network
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.control_pb2 import CreateNetworkRequest
 from swarmnet.api.v1.shared_pb2 import SharedNetworks
+from swarmnet.core.network.addressing.host_routes import select_routes
 from swarmnet.core.network.datapath.desired import Fallback
-from swarmnet.core.network.host_routes import select_routes
+from swarmnet.core.network.datapath.mtu import network_mtu
 from swarmnet.core.network.kvstore.changes import with_network
-from swarmnet.core.network.mtu import network_mtu
 from swarmnet.worker.network.underlay_watch import UnderlayWatch
 
 

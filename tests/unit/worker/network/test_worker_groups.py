@@ -16,8 +16,8 @@ from swarmnet.core.network.datapath.desired import (
     Peer,
 )
 from swarmnet.core.network.datapath.layout import LayoutCache, layout
-from swarmnet.core.network.dns_names import EndpointGroup, View
-from swarmnet.core.network.endpoint_digests import differences
+from swarmnet.core.network.dns.endpoint_digests import differences
+from swarmnet.core.network.dns.names import EndpointGroup, View
 from swarmnet.core.network.endpoints import Endpoint, mac_of
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.worker.network.groups import NetworkGroups

@@ -11,10 +11,10 @@ from random import Random
 import pytest
 
 from swarmnet.api.v1.dispatcher_pb2 import Assignment, NetworkService
-from swarmnet.core.network import policy
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.names import View
 from swarmnet.core.network.endpoints import Endpoint, mac_of
-from swarmnet.core.network.enforcement.rules import Key, Rules, compile_rules
+from swarmnet.core.network.rules import policy
+from swarmnet.core.network.rules.network_elements import Key, Rules, compile_rules
 from swarmnet.worker.assignment import AssignmentCache, split_assignment
 from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.interface import AssignedNetwork

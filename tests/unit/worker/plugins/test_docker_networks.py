@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.beside_docker import IMPORTED_LABEL
+from swarmnet.core.network.faults.beside_docker import IMPORTED_LABEL
 from swarmnet.worker.plugins import docker_networks
 from swarmnet.worker.plugins.docker_networks import Mirrors
 

@@ -13,7 +13,7 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1.usage_pb2 import UsageQuestion
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.keys.epochs import Role
-from swarmnet.core.network.tunnel_totals import sums_of
+from swarmnet.core.network.paths.tunnel_totals import sums_of
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
 from swarmnet.worker.network.ipsec.xfrm import SaUse
 from swarmnet.worker.session import node_queries

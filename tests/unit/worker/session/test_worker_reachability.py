@@ -20,9 +20,9 @@ from swarmnet.core.network.datapath.desired import (
     DesiredSandbox,
     LocalEndpoint,
 )
-from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
-from swarmnet.core.network.policy import Mode, parse_rules
+from swarmnet.core.network.rules.network_elements import NetworkPolicy
+from swarmnet.core.network.rules.policy import Mode, parse_rules
 from swarmnet.worker.session.reachability import Reachability
 
 pytestmark = pytest.mark.root

@@ -14,8 +14,8 @@ from swarmnet.core.abilities import POLICY_NEEDS, Ability, with_gains
 from swarmnet.core.network.datapath import ebpf
 from swarmnet.core.network.datapath.balancing import Balancer, Change, MeshPort, VirtualIp
 from swarmnet.core.network.enforcement import ruleset
-from swarmnet.core.network.enforcement.egress import EgressPolicy, EgressTable, Link
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.egress_elements import EgressPolicy, EgressTable, Link
+from swarmnet.core.network.rules.policy import Mode
 from swarmnet.host.system import bpf, distribution, kernel_setup
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.firewall.namespace_tables import Ruleset, refusal_of

@@ -7,12 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from swarmnet.api.v1.types_pb2 import Network
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.access import access_of
+from swarmnet.core.network.addressing.networks import encrypted_port
+from swarmnet.core.network.changes.encrypting import Stage, stage_of
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox, LocalEndpoint, PlainTunnel
-from swarmnet.core.network.encrypting import Stage, stage_of
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.keys.epochs import Epochs
-from swarmnet.core.network.networks import encrypted_port
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.interface import AssignedNetwork, NetworkAssignment, Sandbox

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from swarmnet.core.differences import Index
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.balancing import MeshPort, RetiredBackend, VirtualIp, keep_positions
-from swarmnet.core.network.dns_names import EndpointGroup, Zone, select_backends
+from swarmnet.core.network.dns.names import EndpointGroup, Zone, select_backends
 from swarmnet.core.network.endpoints import Endpoint, with_ipv6
-from swarmnet.core.network.enforcement.rules import NetworkPolicy, PeerMarks, changed_marks
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.network_elements import NetworkPolicy, PeerMarks, changed_marks
+from swarmnet.core.network.rules.policy import Mode
 
 
 class _Rank(IntEnum):

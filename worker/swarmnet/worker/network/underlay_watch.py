@@ -13,10 +13,10 @@ import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
+from swarmnet.core.network.addressing.host_routes import MAX_ROUTES, likely_routes, select_routes
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork
 from swarmnet.core.network.datapath.egress import EGRESS, shadowed
-from swarmnet.core.network.host_routes import MAX_ROUTES, likely_routes, select_routes
-from swarmnet.core.network.mtu import Framing, deliverable_mtu, smallest_mtu
+from swarmnet.core.network.datapath.mtu import Framing, deliverable_mtu, smallest_mtu
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink

@@ -30,7 +30,7 @@ from swarmnet.core.errors import (
     SwarmScoped,
     Unavailable,
 )
-from swarmnet.core.network.addresses import bare
+from swarmnet.core.network.addressing.addresses import bare
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.orchestrator.docker.client import Engine, describe_error

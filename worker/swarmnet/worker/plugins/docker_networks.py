@@ -24,8 +24,8 @@ from aiohttp import ClientError
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.networks import MIRROR_LABEL
 from swarmnet.core.errors import FailedPrecondition, SwarmScoped, Unavailable
-from swarmnet.core.network.beside_docker import IMPORTED_LABEL, DockerSwarm, swarm_of
 from swarmnet.core.network.datapath.desired import LocalEndpoint
+from swarmnet.core.network.faults.beside_docker import IMPORTED_LABEL, DockerSwarm, swarm_of
 from swarmnet.worker.network.datapath.fixed_tables import GATEWAY_BRIDGE
 from swarmnet.worker.orchestrator.docker.client import untyped
 

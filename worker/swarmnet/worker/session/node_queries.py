@@ -24,8 +24,8 @@ from swarmnet.api.v1.flows_pb2 import FlowsQuestion, NodeFlows
 from swarmnet.core.compat import wording
 from swarmnet.core.errors import Cause, SwarmnetError
 from swarmnet.core.limits import DISK_WORK_TIMEOUT_S, NODE_QUERY_TIMEOUT_S
+from swarmnet.core.network.faults.stray_plaintext import Sender
 from swarmnet.core.network.keys.epochs import Role
-from swarmnet.core.network.stray_plaintext import Sender
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.worker.network.ipsec.probes import PeerProbes
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel

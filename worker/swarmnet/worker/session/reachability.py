@@ -16,7 +16,7 @@ from typing import Final
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
 from swarmnet.core.network.endpoints import Endpoint
-from swarmnet.core.network.enforcement.rules import NetworkPolicy, Rules, compile_rules
+from swarmnet.core.network.rules.network_elements import NetworkPolicy, Rules, compile_rules
 from swarmnet.core.text.timestamps import duration
 from swarmnet.worker.network.interface import SandboxRunner
 from swarmnet.worker.network.netlink.netlink import family_of

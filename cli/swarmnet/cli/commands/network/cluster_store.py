@@ -16,7 +16,7 @@ from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.core.network.networks import ENCRYPTED
+from swarmnet.core.network.addressing.networks import ENCRYPTED
 
 SCOPE: Final = "global"
 """Docker's scope name for networks in a cluster store."""

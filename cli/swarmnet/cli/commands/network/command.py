@@ -39,10 +39,10 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import FailedPrecondition, NotFound, SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH, STACK_LABEL
 from swarmnet.core.limits import NETWORK_REMOVAL_S
-from swarmnet.core.network.encrypting import needs_esp
-from swarmnet.core.network.host_routes import reported_routes
-from swarmnet.core.network.ipam import check_families, check_scope, match_options
-from swarmnet.core.network.policy import Mode, attached_rules, mode_of, parse_rule, to_label
+from swarmnet.core.network.addressing.host_routes import reported_routes
+from swarmnet.core.network.addressing.ipam import check_families, check_scope, match_options
+from swarmnet.core.network.changes.encrypting import needs_esp
+from swarmnet.core.network.rules.policy import Mode, attached_rules, mode_of, parse_rule, to_label
 from swarmnet.core.orchestrator.rule_warnings import network_warnings
 from swarmnet.core.text.hostport import host_of
 
@@ -265,7 +265,7 @@ def _follow_encryption(session: Session, network: types.Network) -> None:
 
 def _warn_about_interfaces(session: Session, network: types.Network) -> None:
     """Warn about the workers whose interface or paths are too small for the network's explicit MTU."""
-    from swarmnet.core.network.mtu import fitting_mtus
+    from swarmnet.core.network.datapath.mtu import fitting_mtus
 
     listed = (each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes)
     nodes = {each.meta.id: each for each in listed if each.state != types.NODE_STATE_DOWN}

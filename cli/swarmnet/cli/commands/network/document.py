@@ -9,7 +9,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.output.durations import rfc3339
 from swarmnet.cli.output.printing import sorted_map
 from swarmnet.core.docker.networks import container_document, network_document
-from swarmnet.core.network.encrypting import progress_word
+from swarmnet.core.network.changes.encrypting import progress_word
 
 
 def document(network: types.Network, containers: dict[str, Any]) -> Mapping[str, Any]:

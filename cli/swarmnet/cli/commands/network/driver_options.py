@@ -10,9 +10,9 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import MAX_TASK_MTU, MIN_TASK_MTU
-from swarmnet.core.network.networks import ENCRYPTED, MTU, MTU_OPTIONS, check_options, is_encrypted
-from swarmnet.core.network.policy import OPTION as POLICY
-from swarmnet.core.network.policy import RULES_OPTION, Mode, mode_of
+from swarmnet.core.network.addressing.networks import ENCRYPTED, MTU, MTU_OPTIONS, check_options, is_encrypted
+from swarmnet.core.network.rules.policy import OPTION as POLICY
+from swarmnet.core.network.rules.policy import RULES_OPTION, Mode, mode_of
 
 policy_option = click.option(
     "--policy",

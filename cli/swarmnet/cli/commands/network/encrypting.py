@@ -16,8 +16,13 @@ from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
 from swarmnet.core.compat.version import V0_5
 from swarmnet.core.errors import FailedPrecondition, NotAManager, OutcomeUnknown, SwarmnetError, Unavailable
-from swarmnet.core.network.encrypting import describe_awaited, describe_unfinished, needs_esp, progress_word
-from swarmnet.core.network.stray_plaintext import STOP_TASKS
+from swarmnet.core.network.changes.encrypting import (
+    describe_awaited,
+    describe_unfinished,
+    needs_esp,
+    progress_word,
+)
+from swarmnet.core.network.faults.stray_plaintext import STOP_TASKS
 
 _POLL_S: Final = 0.25
 """The nodes that a step waits for are not in the replicated state, so a watch would not show them."""

@@ -22,8 +22,8 @@ from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.limits import ESP_IN_UDP_PORT
-from swarmnet.core.network.stray_plaintext import STOP_TASKS
-from swarmnet.core.network.tunnel_totals import sums_in
+from swarmnet.core.network.faults.stray_plaintext import STOP_TASKS
+from swarmnet.core.network.paths.tunnel_totals import sums_in
 
 _DROPPED_PLAINTEXT: Final = ("XfrmInNoPols", "XfrmInTmplMismatch", "XfrmOutPolBlock")
 """XFRM counters of dropped plaintext packets (Documentation/networking/xfrm_proc.rst)."""

@@ -14,7 +14,7 @@ from swarmnet.cli.output.formatting import print_line
 from swarmnet.cli.output.printing import Listing, Row, echo, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import DockerCommand
-from swarmnet.core.network.policy import format_ports
+from swarmnet.core.network.rules.policy import format_ports
 
 VERDICTS: Final = {
     flows_pb2.VERDICT_ALLOWED: "allowed",

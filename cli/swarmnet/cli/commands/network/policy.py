@@ -17,8 +17,8 @@ from swarmnet.cli.output.printing import Listing, echo, table_format_option
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import egress_policy, rule_urls
-from swarmnet.core.network import policy as model
+from swarmnet.core.network.rules import egress_policy, rule_urls
+from swarmnet.core.network.rules import policy as model
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.attached import attached_spec
 

@@ -16,9 +16,9 @@ from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network import egress_policy
-from swarmnet.core.network import policy as model
-from swarmnet.core.network.wildcards import with_wildcards
+from swarmnet.core.network.rules import egress_policy
+from swarmnet.core.network.rules import policy as model
+from swarmnet.core.network.rules.wildcards import with_wildcards
 from swarmnet.core.orchestrator.attached import attached_spec
 
 

@@ -15,8 +15,8 @@ from swarmnet.cli.output.printing import sorted_map
 from swarmnet.cli.parsing.values import port_text
 from swarmnet.core.docker.objects import enum_name, overlay
 from swarmnet.core.docker.service_document import mount_document, policy_document, spec_document
-from swarmnet.core.network import egress_policy
-from swarmnet.core.network.policy import format_rule
+from swarmnet.core.network.rules import egress_policy
+from swarmnet.core.network.rules.policy import format_rule
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.core.orchestrator.modes import is_job, mode_name
 

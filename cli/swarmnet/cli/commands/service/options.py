@@ -31,7 +31,7 @@ from swarmnet.cli.parsing.values import (
     parse_ulimit,
 )
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import egress_policy, policy
+from swarmnet.core.network.rules import egress_policy, policy
 from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS
 from swarmnet.core.orchestrator.generic_resources import parse_wanted
 from swarmnet.core.orchestrator.modes import endless_job_error, is_job

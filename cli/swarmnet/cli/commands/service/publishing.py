@@ -10,8 +10,8 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.parsing.values import parse_port, port_text
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.egress_policy import network_of
-from swarmnet.core.network.port_sources import parse_sources, refuse_url
+from swarmnet.core.network.rules.egress_policy import network_of
+from swarmnet.core.network.rules.port_sources import parse_sources, refuse_url
 
 _RANGE: Final = re.compile(r"(?<!\d)(\d{1,5})-(\d{1,5})(?!\d)")
 

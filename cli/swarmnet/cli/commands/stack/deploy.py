@@ -26,8 +26,8 @@ from swarmnet.core.docker.service_request import ServiceRequest
 from swarmnet.core.errors import InvalidArgument, NotAManager, NotFound, NotSupportedHere
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.limits import NETWORK_REMOVAL_S, PIPELINE_CALL_BYTES
-from swarmnet.core.network import policy
-from swarmnet.core.network.networks import is_encrypted
+from swarmnet.core.network.addressing.networks import is_encrypted
+from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator.access_changes import describe_network_changes
 from swarmnet.core.orchestrator.fixed_addresses import ignored_warning
 from swarmnet.core.orchestrator.mounts import local_mounts

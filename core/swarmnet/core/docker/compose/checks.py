@@ -14,8 +14,8 @@ from swarmnet.core.docker.networks import network_request
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.service_request import ServiceRequest, service_request
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import policy
-from swarmnet.core.network.networks import check_policy_applies, check_request
+from swarmnet.core.network.addressing.networks import check_policy_applies, check_request
+from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator.fixed_addresses import check_single_task, ignored_warning
 from swarmnet.core.orchestrator.mounts import check_options
 from swarmnet.core.orchestrator.rule_warnings import network_warnings, service_warnings

@@ -9,10 +9,16 @@ from typing import Final
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.network import policy
-from swarmnet.core.network.beside_docker import IMPORTED_LABEL
-from swarmnet.core.network.encrypting import needs_esp
-from swarmnet.core.network.networks import ENCRYPTED, build_network, has_open_egress, is_encrypted, lanes_of
+from swarmnet.core.network.addressing.networks import (
+    ENCRYPTED,
+    build_network,
+    has_open_egress,
+    is_encrypted,
+    lanes_of,
+)
+from swarmnet.core.network.changes.encrypting import needs_esp
+from swarmnet.core.network.faults.beside_docker import IMPORTED_LABEL
+from swarmnet.core.network.rules import policy
 
 _PROTECTIONS: Final = {"internal": True, "open-egress": False}
 """The network settings that affect security, each with its safer value."""

@@ -40,7 +40,7 @@ from swarmnet.core.docker.env_files import parse_env_file
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.option_labels import OPTION_LABELS
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.policy import RULES_OPTION
+from swarmnet.core.network.rules.policy import RULES_OPTION
 
 IGNORED: Final = (
     "build",

@@ -26,7 +26,7 @@ from swarmnet.core.docker.option_labels import STATEFUL, port_name
 from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network.beside_docker import IMPORTED_LABEL
+from swarmnet.core.network.faults.beside_docker import IMPORTED_LABEL
 from swarmnet.core.orchestrator.constraints import parse_constraint
 from swarmnet.core.orchestrator.modes import is_job, is_single
 from swarmnet.core.orchestrator.mounts import local_mounts

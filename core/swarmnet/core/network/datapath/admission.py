@@ -35,8 +35,8 @@ from swarmnet.core.network.datapath.egress import (
     without_address,
 )
 from swarmnet.core.network.datapath.layout import Layout
+from swarmnet.core.network.datapath.mtu import Framing, network_mtu
 from swarmnet.core.network.datapath.xfrm import guards
-from swarmnet.core.network.mtu import Framing, network_mtu
 
 NAMESPACE_LOST: Final = "its network namespace was deleted"
 

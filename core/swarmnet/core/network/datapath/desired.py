@@ -15,10 +15,10 @@ from typing import Final
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.endpoints import Endpoint
-from swarmnet.core.network.enforcement.egress import EgressPolicy
-from swarmnet.core.network.enforcement.rules import NetworkPolicy
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.network.rules.egress_elements import EgressPolicy
+from swarmnet.core.network.rules.network_elements import NetworkPolicy
 
 SHORT_ID: Final = 12
 """The number of characters of an ID that appear in the names of namespaces and links."""

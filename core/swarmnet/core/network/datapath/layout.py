@@ -43,9 +43,9 @@ from swarmnet.core.network.datapath.egress import (
 )
 from swarmnet.core.network.datapath.ingress import port_filter, tunnel_filter
 from swarmnet.core.network.datapath.interface import Interface
+from swarmnet.core.network.datapath.mtu import interface_mtus
 from swarmnet.core.network.datapath.xfrm import Policy, PolicyId, Sa, SaCache, SaId, policies, shortcuts
 from swarmnet.core.network.endpoints import Endpoint, paired_ipv6
-from swarmnet.core.network.mtu import interface_mtus
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import subnet_of
 

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 from swarmnet.api.v1 import flows_pb2
 from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox
 from swarmnet.core.network.endpoints import mac_of_packed
-from swarmnet.core.network.enforcement.rules import IP_PROTOCOLS, Rules
 from swarmnet.core.network.enforcement.ruleset import FIRST_EPHEMERAL_PORT, Expected, Severed
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.network_elements import IP_PROTOCOLS, Rules
+from swarmnet.core.network.rules.policy import Mode
 
 TCP: Final = 6
 UDP: Final = 17

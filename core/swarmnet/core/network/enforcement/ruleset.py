@@ -25,8 +25,8 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from swarmnet.core.network.datapath.layout import VXLAN
-from swarmnet.core.network.enforcement.rules import ALL_PORTS, ATTACHED_IDENTITY, BLOCK_BITS, Key
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.network_elements import ALL_PORTS, ATTACHED_IDENTITY, BLOCK_BITS, Key
+from swarmnet.core.network.rules.policy import Mode
 
 TABLE_NAME: Final = "swarmnet-policy"
 _TABLE: Final = f"bridge {TABLE_NAME}"

@@ -22,9 +22,15 @@ from swarmnet.core.network.datapath.desired import (
 from swarmnet.core.network.datapath.layout import VXLAN, VXLAN_NAMES, Layout
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.enforcement import ruleset
-from swarmnet.core.network.enforcement.rules import UNKNOWN_IDENTITY, Key, NetworkPolicy, Rules, changed_marks
 from swarmnet.core.network.enforcement.ruleset import Lookup, Member, Severed
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.network_elements import (
+    UNKNOWN_IDENTITY,
+    Key,
+    NetworkPolicy,
+    Rules,
+    changed_marks,
+)
+from swarmnet.core.network.rules.policy import Mode
 
 _UDP: Final = 17
 

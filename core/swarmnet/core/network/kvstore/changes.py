@@ -17,15 +17,15 @@ from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.limits import ADDRESS_POOL, MAX_NETWORKS, SUBNET_PREFIX_LENGTH
-from swarmnet.core.network.addresses import next_index, next_subnet
-from swarmnet.core.network.kvstore.records import name_of
-from swarmnet.core.network.networks import (
+from swarmnet.core.network.addressing.addresses import next_index, next_subnet
+from swarmnet.core.network.addressing.networks import (
     build_network,
     check_lanes_apply,
     check_request,
     is_encrypted,
     set_index,
 )
+from swarmnet.core.network.kvstore.records import name_of
 from swarmnet.core.text.timestamps import stamp
 
 _MAX_FREED: Final = 256

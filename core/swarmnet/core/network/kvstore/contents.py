@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from swarmnet.api.v1 import shared_pb2 as shared
-from swarmnet.core.network.addresses import TakenAddresses
+from swarmnet.core.network.addressing.addresses import TakenAddresses
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.kvstore.claims import Claim, Claimant, claimant, mark_of
 from swarmnet.core.network.kvstore.records import Record, index_in, is_container, network_in

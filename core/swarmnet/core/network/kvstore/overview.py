@@ -11,9 +11,9 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound
-from swarmnet.core.network import conditions
+from swarmnet.core.network.faults import conditions
+from swarmnet.core.network.faults.nat_causes import NatCause
 from swarmnet.core.network.kvstore.cache import StoreCache
-from swarmnet.core.network.nat_causes import NatCause
 from swarmnet.core.text.plain import plain
 
 _SILENT: Final = "silent: it has lost its lease in the cluster store"

@@ -14,8 +14,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import APPLIED_WAIT_S, MAX_APPLIED_WAIT_S, NODE_QUERY_TIMEOUT_S, POLICY_WAIT_S
-from swarmnet.core.network import policy
 from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import seconds

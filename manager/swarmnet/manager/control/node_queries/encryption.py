@@ -13,9 +13,9 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import MAX_MESSAGE_BYTES
-from swarmnet.core.network import entitlement
-from swarmnet.core.network.encrypting import describe_unfinished
-from swarmnet.core.network.tunnel_totals import sums_in
+from swarmnet.core.network.changes.encrypting import describe_unfinished
+from swarmnet.core.network.keys import entitlement
+from swarmnet.core.network.paths.tunnel_totals import sums_in
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.paging import by_id, check_size, join_parts, select_node_page
 from swarmnet.manager.slices import in_slices

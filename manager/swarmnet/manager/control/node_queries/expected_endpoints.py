@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.endpoint_digests import Known, bucket_of, can_be_renamed
+from swarmnet.core.network.dns.endpoint_digests import Known, bucket_of, can_be_renamed
 from swarmnet.core.network.endpoints import signed_names
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.task_table import find_task

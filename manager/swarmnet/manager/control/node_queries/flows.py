@@ -15,11 +15,11 @@ from swarmnet.core import abilities
 from swarmnet.core.abilities import Ability
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
-from swarmnet.core.network import egress_policy, policy
 from swarmnet.core.network.enforcement.flow_history import FlowKey, key_of
 from swarmnet.core.network.enforcement.ruleset import FLOW_TIMEOUT_S
-from swarmnet.core.network.entitlement import entitled
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.keys.entitlement import entitled
+from swarmnet.core.network.rules import egress_policy, policy
+from swarmnet.core.network.rules.policy import Mode
 from swarmnet.core.orchestrator import service_egress
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.slices import in_slices

@@ -10,7 +10,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.text.timestamps import duration, seconds
 from swarmnet.manager.control.context import HandlerGroup

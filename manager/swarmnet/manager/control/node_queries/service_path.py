@@ -21,9 +21,9 @@ from swarmnet.api.v1.health_pb2 import (
 )
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.core.network import policy
-from swarmnet.core.network.addresses import bare
+from swarmnet.core.network.addressing.addresses import bare
 from swarmnet.core.network.datapath.ports import is_published_on
+from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.tasks import is_running
 from swarmnet.core.store.state import State

@@ -15,7 +15,7 @@ from swarmnet.core.network.datapath.balancing import (
     VirtualIp,
     stale_flow_test,
 )
-from swarmnet.core.network.firewall.backend_maps import capacities
+from swarmnet.core.network.nat.backend_maps import capacities
 
 SERVICES = ("10.0.0.2", "10.0.0.3")
 TARGETS = ("10.0.0.5", "10.0.0.6", "fd00::5")

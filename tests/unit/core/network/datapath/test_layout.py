@@ -13,11 +13,11 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import MIN_TASK_MTU
 from swarmnet.core.network.datapath.desired import Peer, without_stale_peers
 from swarmnet.core.network.datapath.layout import Forward, LayoutCache, layout
+from swarmnet.core.network.datapath.mtu import Framing
 from swarmnet.core.network.datapath.xfrm import Action, Direction, guards
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, split_spi
 from swarmnet.core.network.keys.epochs import epochs
-from swarmnet.core.network.mtu import Framing
 from swarmnet.core.secret import SecretBytes
 
 SECRET = EpochSecret(network().id, 1, SecretBytes(bytes(32)))

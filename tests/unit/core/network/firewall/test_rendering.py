@@ -14,13 +14,14 @@ from pathlib import Path
 import pytest
 
 from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
-from swarmnet.core.network.firewall import iptables, nftables, quotas
-from swarmnet.core.network.firewall.backend_maps import capacities
-from swarmnet.core.network.firewall.balancer import list_rules, map_rules
-from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
+from swarmnet.core.network.firewall import iptables, nftables
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD, OFFLOAD_GUARD, PORT_GUARD
 from swarmnet.core.network.firewall.model import Chain, Dnat, Not, Rule, RuleSet, Unsupported
-from swarmnet.core.network.firewall.published_ports import PortForward, port_rules, with_reply_marks
+from swarmnet.core.network.nat import quotas
+from swarmnet.core.network.nat.backend_maps import capacities
+from swarmnet.core.network.nat.balancer import list_rules, map_rules
+from swarmnet.core.network.nat.egress import egress_rules, isolation_rules
+from swarmnet.core.network.nat.published_ports import PortForward, port_rules, with_reply_marks
 from swarmnet.worker.network.firewall.xtables import encode
 
 GOLDEN = Path(__file__).with_name("golden")

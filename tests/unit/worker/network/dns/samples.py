@@ -5,8 +5,8 @@ from __future__ import annotations
 from ipaddress import ip_address
 from random import Random
 
-from swarmnet.core.network.dns_messages import InvalidQuery, Query, find_records
-from swarmnet.core.network.dns_names import EndpointGroup, View, Zone
+from swarmnet.core.network.dns.messages import InvalidQuery, Query, find_records
+from swarmnet.core.network.dns.names import EndpointGroup, View, Zone
 from swarmnet.core.network.endpoints import Endpoint
 
 

@@ -12,7 +12,7 @@ import dns.query
 import pytest
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.names import View
 from swarmnet.worker.network.dns.early_answers import MAX_HELD
 from swarmnet.worker.network.dns.saved_views import SavedViews
 

@@ -26,7 +26,7 @@ from tests.unit.worker.network.dns.samples import put_service, web_zone
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.names import View
 from swarmnet.host.system.resolv_conf import task_resolv_conf
 from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.dns import forwarder, resolver, server, upstream

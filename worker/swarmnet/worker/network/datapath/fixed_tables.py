@@ -13,8 +13,8 @@ from typing import Final
 
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox, sandbox_name
 from swarmnet.core.network.datapath.interface import Interface
-from swarmnet.core.network.firewall.egress import container_fallback_rules, container_rules
-from swarmnet.core.network.firewall.quotas import mesh_timeouts
+from swarmnet.core.network.nat.egress import container_fallback_rules, container_rules
+from swarmnet.core.network.nat.quotas import mesh_timeouts
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.dns.resolver_alias import alias_table

@@ -5,9 +5,9 @@ from __future__ import annotations
 import socket
 from functools import partial
 
-from swarmnet.core.network.dns_messages import HEADER_BYTES, Query
-from swarmnet.core.network.dns_names import View
-from swarmnet.core.network.dns_servers import address_within
+from swarmnet.core.network.dns.messages import HEADER_BYTES, Query
+from swarmnet.core.network.dns.names import View
+from swarmnet.core.network.dns.servers import address_within
 from swarmnet.worker.network.dns.inner_server import OverlayServer
 from swarmnet.worker.network.dns.upstream import Done, Upstream
 

@@ -17,8 +17,8 @@ from pathlib import Path
 from random import shuffle
 from typing import Final, TypeAlias
 
-from swarmnet.core.network.dns_messages import InvalidQuery, Query, find_records
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.messages import InvalidQuery, Query, find_records
+from swarmnet.core.network.dns.names import View
 from swarmnet.host.daemon import systemd
 from swarmnet.worker.network.dns import saved_views
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
-from swarmnet.core.network.dns_messages import (
+from swarmnet.core.network.dns.messages import (
     AAAA,
     NOERROR,
     NXDOMAIN,
@@ -24,7 +24,7 @@ from swarmnet.core.network.dns_messages import (
     alias_response,
     with_name,
 )
-from swarmnet.core.network.dns_names import View, is_domain_name
+from swarmnet.core.network.dns.names import View, is_domain_name
 from swarmnet.worker.network.dns.chosen_servers import ChosenServers
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.inner_server import InnerServer

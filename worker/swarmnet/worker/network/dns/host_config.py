@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from swarmnet.core.network.dns_names import Address
+from swarmnet.core.network.dns.names import Address
 
 _MAX_SERVERS: Final = 3
 _CHECK_PERIOD_S: Final = 1.0

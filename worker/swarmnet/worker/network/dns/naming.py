@@ -8,13 +8,13 @@ from ipaddress import ip_address
 from swarmnet.api.v1.types_pb2 import Network
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.access import access_of
-from swarmnet.core.network.dns_names import (
+from swarmnet.core.network.dns.names import (
     UNCONNECTED_ADDRESS,
     Address,
     View,
     Zone,
 )
-from swarmnet.core.network.extra_hosts import host_pairs
+from swarmnet.core.network.rules.extra_hosts import host_pairs
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import ip_of
 from swarmnet.worker.network.desired_state import networks_of

@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 import structlog
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.names import View
 from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.worker.network.dns.early_answers import Sockets
 from swarmnet.worker.network.dns.forwarder import Admit

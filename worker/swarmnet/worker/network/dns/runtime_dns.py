@@ -27,7 +27,7 @@ import structlog
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import Flow
 from swarmnet.core.network.datapath.desired import FOREIGN_EGRESS
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.names import View
 from swarmnet.core.network.firewall import dns_capture
 from swarmnet.core.network.firewall.dns_capture import Captured
 from swarmnet.worker.network.dns.inner_server import InnerServer, beside, marked_socket

@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from swarmnet.core.network.dns_names import Address, EndpointGroup, Members, View, Zone
+from swarmnet.core.network.dns.names import Address, EndpointGroup, Members, View, Zone
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.host.system.files import replace_file
 

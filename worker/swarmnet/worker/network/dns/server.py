@@ -18,8 +18,8 @@ from typing import Final, TypeAlias, cast
 
 import structlog
 
-from swarmnet.core.network.dns_messages import HEADER_BYTES, InvalidQuery, Query, find_records
-from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.dns.messages import HEADER_BYTES, InvalidQuery, Query, find_records
+from swarmnet.core.network.dns.names import View
 from swarmnet.worker.network.dns.early_answers import EARLY_ANSWERS, MAX_QUERY_BYTES, Sockets
 from swarmnet.worker.network.dns.forwarder import Admit, Forwarder
 from swarmnet.worker.network.dns.host_config import HostFiles

@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
-from swarmnet.core.network.dns_messages import MAX_TCP_BYTES
+from swarmnet.core.network.dns.messages import MAX_TCP_BYTES
 from swarmnet.host.system.libc import libc
 from swarmnet.worker.network.dns.poller import Poller
 

@@ -15,7 +15,7 @@ from os import urandom
 from time import monotonic
 from typing import Any, Final, TypeAlias
 
-from swarmnet.core.network.dns_messages import (
+from swarmnet.core.network.dns.messages import (
     HEADER_BYTES,
     NOERROR,
     NOTIMP,

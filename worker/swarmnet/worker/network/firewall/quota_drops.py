@@ -11,8 +11,8 @@ from typing import Final
 
 from swarmnet.api.v1.types_pb2 import CONDITION_KIND_QUOTA, NodeCondition
 from swarmnet.core.network.firewall.iptables import BLOCKED_LIST, COUNTED
-from swarmnet.core.network.firewall.published_ports import RULE_SET
-from swarmnet.core.network.firewall.quotas import (
+from swarmnet.core.network.nat.published_ports import RULE_SET
+from swarmnet.core.network.nat.quotas import (
     CONNTRACK,
     FRAGMENTS,
     NAT_PORTS,

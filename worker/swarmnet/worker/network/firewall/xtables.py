@@ -21,7 +21,6 @@ from typing import Final, NamedTuple, Protocol
 import structlog
 
 from swarmnet.core.network.datapath.balancing import Balancer, Change, Flow, ReturnPath, Route
-from swarmnet.core.network.firewall.balancer import MARKER, RETURN_MARKS, list_rules, zone_rules
 from swarmnet.core.network.firewall.model import (
     PROTOCOL_NUMBERS,
     Action,
@@ -33,6 +32,7 @@ from swarmnet.core.network.firewall.model import (
     Unsupported,
     require_supported,
 )
+from swarmnet.core.network.nat.balancer import MARKER, RETURN_MARKS, list_rules, zone_rules
 from swarmnet.host.system.libc import check, libc
 
 log = structlog.get_logger()

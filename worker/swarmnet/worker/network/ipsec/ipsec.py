@@ -12,10 +12,10 @@ from typing import Any, Final, TypeVar
 
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ESP_KEY_BYTES, ESP_SALT_BYTES
-from swarmnet.core.network.conditions import UPDATE_KERNEL_FIRST
 from swarmnet.core.network.datapath.desired import tunnel_name
 from swarmnet.core.network.datapath.plan import PutSa
 from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
+from swarmnet.core.network.faults.conditions import UPDATE_KERNEL_FIRST
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.system import esp_modules, kernel_setup

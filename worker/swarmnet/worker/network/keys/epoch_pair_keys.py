@@ -22,7 +22,7 @@ from urllib.parse import quote
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.core.network.encrypting import needs_esp
+from swarmnet.core.network.changes.encrypting import needs_esp
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes

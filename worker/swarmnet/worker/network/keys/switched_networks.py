@@ -16,7 +16,7 @@ import structlog
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Internal
 from swarmnet.core.limits import MAX_NETWORKS
-from swarmnet.core.network.encrypting import PHASES, Stage, stage_of
+from swarmnet.core.network.changes.encrypting import PHASES, Stage, stage_of
 from swarmnet.host.aio.disk_thread import DiskThread
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.interface import NetworkAssignment

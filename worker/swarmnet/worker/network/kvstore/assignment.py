@@ -8,7 +8,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.desired import Peer
-from swarmnet.core.network.dns_names import EndpointGroup
+from swarmnet.core.network.dns.names import EndpointGroup
 from swarmnet.core.network.kvstore.cache import StoreCache
 from swarmnet.core.network.kvstore.records import is_container
 from swarmnet.worker.network.interface import AssignedNetwork, NetworkAssignment, Sandbox, local_endpoints

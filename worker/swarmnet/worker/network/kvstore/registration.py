@@ -14,7 +14,7 @@ from typing import Final
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError, Unavailable
 from swarmnet.core.limits import MAX_NODES
-from swarmnet.core.network.addresses import next_index
+from swarmnet.core.network.addressing.addresses import next_index
 from swarmnet.core.network.kvstore.claims import mark_of
 from swarmnet.core.network.kvstore.records import HOSTS, PRESENT
 from swarmnet.worker.network.kvstore.reaper import free_host

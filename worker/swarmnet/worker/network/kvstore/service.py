@@ -26,12 +26,12 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.ids import id_of_request
+from swarmnet.core.network.addressing.networks import is_as_requested, is_encrypted
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.kvstore import changes
 from swarmnet.core.network.kvstore.claims import claimant
 from swarmnet.core.network.kvstore.records import ENDPOINTS, KEYS, is_container, is_retained, name_of
 from swarmnet.core.network.kvstore.sealing import read_scope
-from swarmnet.core.network.networks import is_as_requested, is_encrypted
 from swarmnet.core.store.calls import reused
 from swarmnet.worker.network.kvstore.keyring import Keyring
 from swarmnet.worker.network.kvstore.local_endpoints import RECALL_S, LocalEndpoints

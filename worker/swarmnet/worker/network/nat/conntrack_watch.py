@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.conntrack_table import HOLD_S, Fill
 from swarmnet.core.network.datapath.desired import DesiredSandbox
+from swarmnet.core.network.firewall.conntrack_table import HOLD_S, Fill
 from swarmnet.worker.network.netlink.conntrack_settings import read_sysctl, table_size
 from swarmnet.worker.network.netlink.conntrack_usage import SampledFlow, count_drops, sample_flows
 from swarmnet.worker.network.overlay.namespaces import entered_path

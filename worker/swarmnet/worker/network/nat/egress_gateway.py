@@ -15,10 +15,10 @@ from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
 from swarmnet.core.network.datapath.egress import EGRESS, choose_subnets
-from swarmnet.core.network.firewall import quotas
-from swarmnet.core.network.firewall.egress import egress_rules, is_input_from_sandboxes, isolation_rules
 from swarmnet.core.network.firewall.model import RuleSet
-from swarmnet.core.network.firewall.published_ports import with_reply_marks
+from swarmnet.core.network.nat import quotas
+from swarmnet.core.network.nat.egress import egress_rules, is_input_from_sandboxes, isolation_rules
+from swarmnet.core.network.nat.published_ports import with_reply_marks
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.nat import reply_routes

@@ -26,7 +26,7 @@ from swarmnet.core.network.datapath.desired import Desired, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.ports import reserved_port_use, share_addresses
 from swarmnet.core.network.datapath.steered import Steered, steered_of
-from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
+from swarmnet.core.network.nat.published_ports import PortForward, port_rules
 from swarmnet.host.aio.jobs import Jobs
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update

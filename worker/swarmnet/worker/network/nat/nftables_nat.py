@@ -15,18 +15,18 @@ from typing import Final
 import structlog
 
 from swarmnet.core.network.datapath.balancing import Balancer, Change
-from swarmnet.core.network.firewall import backend_maps, usage
-from swarmnet.core.network.firewall.backend_maps import BackendMap
-from swarmnet.core.network.firewall.balancer import (
+from swarmnet.core.network.firewall.model import RuleSet
+from swarmnet.core.network.firewall.nftables import transaction
+from swarmnet.core.network.nat import backend_maps, usage
+from swarmnet.core.network.nat.backend_maps import BackendMap
+from swarmnet.core.network.nat.balancer import (
     RETURN_MARKS,
     TABLE,
     ZONE_TABLE,
     map_rules,
     zone_rules,
 )
-from swarmnet.core.network.firewall.model import RuleSet
-from swarmnet.core.network.firewall.nftables import transaction
-from swarmnet.core.network.firewall.quotas import sandbox_udp_timeouts
+from swarmnet.core.network.nat.quotas import sandbox_udp_timeouts
 from swarmnet.worker.network.firewall.namespace_tables import LiveTable, Ruleset
 from swarmnet.worker.network.nat.usage_sets import UsageSets
 from swarmnet.worker.network.netlink import conntrack_settings, nft_sets

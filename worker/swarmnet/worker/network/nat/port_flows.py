@@ -15,7 +15,7 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.balancing import Flow
 from swarmnet.core.network.datapath.ports import is_published_on
 from swarmnet.core.network.datapath.steered import Steered
-from swarmnet.core.network.firewall.published_ports import PortForward
+from swarmnet.core.network.nat.published_ports import PortForward
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.netlink.rtnetlink import list_addresses

@@ -15,8 +15,8 @@ from typing import Final
 import structlog
 
 from swarmnet.core.network.datapath.ports import host_subnet, is_published_on
-from swarmnet.core.network.firewall.published_ports import PortForward
-from swarmnet.core.network.port_sources import admits
+from swarmnet.core.network.nat.published_ports import PortForward
+from swarmnet.core.network.rules.port_sources import admits
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.network.overlay.egress import HAS_IPV6
 

@@ -1,4 +1,4 @@
-"""The reader of a sandbox's usage sets (core/network/firewall/usage.py), by netlink."""
+"""The reader of a sandbox's usage sets (core/network/nat/usage.py), by netlink."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from swarmnet.core.network.datapath.balancing import Flow, Route
-from swarmnet.core.network.firewall import usage
 from swarmnet.core.network.firewall.model import version_of
 from swarmnet.core.network.firewall.nftables import FAMILY
+from swarmnet.core.network.nat import usage
 from swarmnet.worker.network.firewall.namespace_tables import Ruleset
 from swarmnet.worker.network.netlink.netlink import Message, NetlinkError, packed, text
 from swarmnet.worker.network.netlink.nft_sets import INET, NftSet

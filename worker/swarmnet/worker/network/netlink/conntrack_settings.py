@@ -10,7 +10,7 @@ from typing import Final
 
 import structlog
 
-from swarmnet.core.network.firewall.quotas import TIME_WAIT_S, UDP_IDLE_H
+from swarmnet.core.network.nat.quotas import TIME_WAIT_S, UDP_IDLE_H
 from swarmnet.host.system import conntrack_size
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.settings import Setting, sysctls

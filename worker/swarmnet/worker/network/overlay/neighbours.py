@@ -15,7 +15,7 @@ import structlog
 
 from swarmnet.core.network.datapath.interface import Interface, on_link
 from swarmnet.core.network.firewall.model import RuleSet
-from swarmnet.core.network.firewall.quotas import neighbour_quota
+from swarmnet.core.network.nat.quotas import neighbour_quota
 from swarmnet.worker.network.settings import Setting
 
 log = structlog.get_logger()

@@ -20,8 +20,8 @@ import structlog
 
 from swarmnet.api.v1.types_pb2 import CONDITION_KIND_PLAINTEXT, NodeCondition
 from swarmnet.core.network.datapath.desired import Desired, network_name
+from swarmnet.core.network.faults.stray_plaintext import Sender, Sightings
 from swarmnet.core.network.paths.probe import is_probe_source
-from swarmnet.core.network.stray_plaintext import Sender, Sightings
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink

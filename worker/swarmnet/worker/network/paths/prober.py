@@ -17,7 +17,6 @@ import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
-from swarmnet.core.network.conditions import describe
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
@@ -25,6 +24,7 @@ from swarmnet.core.network.datapath.desired import (
     Peer,
     without_stale_peers,
 )
+from swarmnet.core.network.faults.conditions import describe
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths.lanes import Offer
 from swarmnet.core.network.paths.path import TICK_S, Delivery, Findings, Path

@@ -26,7 +26,8 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.datapath.desired import DesiredSandbox, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.interface import Interface
-from swarmnet.core.network.enforcement.egress import (
+from swarmnet.core.network.enforcement.open_connections import Socket
+from swarmnet.core.network.rules.egress_elements import (
     REMOVE,
     TABLE_NAME,
     Counted,
@@ -34,9 +35,8 @@ from swarmnet.core.network.enforcement.egress import (
     EgressTable,
     Link,
 )
-from swarmnet.core.network.enforcement.open_connections import Socket
-from swarmnet.core.network.enforcement.resolved_names import Pair
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.policy import Mode
+from swarmnet.core.network.rules.resolved_names import Pair
 from swarmnet.worker.network.firewall.namespace_tables import LiveTable, NamespaceTables, Ruleset
 from swarmnet.worker.network.netlink import conntrack_settings
 from swarmnet.worker.network.netlink import rtnetlink as rt

@@ -7,7 +7,13 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from swarmnet.core.network.enforcement.egress import FLOW_SETS, FLOW_TIMEOUT_S, SKIPPED, TABLE_NAME, Counted
+from swarmnet.core.network.rules.egress_elements import (
+    FLOW_SETS,
+    FLOW_TIMEOUT_S,
+    SKIPPED,
+    TABLE_NAME,
+    Counted,
+)
 from swarmnet.worker.network.firewall.namespace_tables import Ruleset
 from swarmnet.worker.network.netlink.netlink import Netlink, attributes
 from swarmnet.worker.network.netlink.nft_sets import INET, NftSet

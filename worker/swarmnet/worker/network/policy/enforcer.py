@@ -20,7 +20,7 @@ from swarmnet.core.network.datapath.layout import Layout
 from swarmnet.core.network.enforcement import ruleset
 from swarmnet.core.network.enforcement.open_connections import Review, Reviewer, Socket
 from swarmnet.core.network.enforcement.table import PolicyTable
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.policy import Mode
 from swarmnet.worker.network.firewall.namespace_tables import LiveTable, NamespaceTables, Ruleset
 from swarmnet.worker.network.netlink.scanner import Scanner, Urgency
 from swarmnet.worker.network.overlay.namespaces import Namespaces

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import flows_pb2
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.enforcement.rules import IP_PROTOCOLS
 from swarmnet.core.network.enforcement.ruleset import (
     FLOW_TIMEOUT_S,
     MAX_FLOWS,
@@ -18,7 +17,8 @@ from swarmnet.core.network.enforcement.ruleset import (
     VERDICTS,
     Severed,
 )
-from swarmnet.core.network.policy import UNKNOWN
+from swarmnet.core.network.rules.network_elements import IP_PROTOCOLS
+from swarmnet.core.network.rules.policy import UNKNOWN
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.worker.network.firewall.namespace_tables import Ruleset
 from swarmnet.worker.network.netlink.netlink import Netlink, attributes, string, text, walk

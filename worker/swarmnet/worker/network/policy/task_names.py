@@ -17,9 +17,9 @@ from typing import Final
 
 import structlog
 
-from swarmnet.core.network.enforcement.egress import EgressPolicy, Link
-from swarmnet.core.network.enforcement.resolved_names import Pair, ResolvedNames
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules.egress_elements import EgressPolicy, Link
+from swarmnet.core.network.rules.policy import Mode
+from swarmnet.core.network.rules.resolved_names import Pair, ResolvedNames
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.netlink.netlink import address_text
 

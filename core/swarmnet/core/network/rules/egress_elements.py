@@ -16,13 +16,13 @@ from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.flows_pb2 import VERDICT_ALLOWED, VERDICT_DENIED, VERDICT_WOULD_DENY, Flow, Verdict
-from swarmnet.core.network import egress_policy
-from swarmnet.core.network.enforcement.resolved_names import Pair, in_turns, patterns_of
-from swarmnet.core.network.enforcement.rules import IP_PROTOCOLS
-from swarmnet.core.network.extra_hosts import host_pairs
 from swarmnet.core.network.firewall import lookups
 from swarmnet.core.network.firewall.nftables import transaction
-from swarmnet.core.network.policy import PROTOCOLS, Mode, covers, port_range
+from swarmnet.core.network.rules import egress_policy
+from swarmnet.core.network.rules.extra_hosts import host_pairs
+from swarmnet.core.network.rules.network_elements import IP_PROTOCOLS
+from swarmnet.core.network.rules.policy import PROTOCOLS, Mode, covers, port_range
+from swarmnet.core.network.rules.resolved_names import Pair, in_turns, patterns_of
 from swarmnet.core.text.timestamps import stamp
 
 TABLE_NAME: Final = "swarmnet-allow-to"

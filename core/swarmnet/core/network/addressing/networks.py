@@ -18,8 +18,9 @@ from swarmnet.core.limits import (
     MIN_TASK_MTU_V6,
     PLAIN_VXLAN_PORT,
 )
-from swarmnet.core.network import ipam, policy
-from swarmnet.core.network.addresses import check_subnets
+from swarmnet.core.network.addressing import ipam
+from swarmnet.core.network.addressing.addresses import check_subnets
+from swarmnet.core.network.rules import policy
 
 ENCRYPTED: Final = "encrypted"
 LANES: Final = "lanes"

@@ -13,7 +13,7 @@ from zlib import crc32
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.ids import NO_SERVICE, service_mark
-from swarmnet.core.network.dns_names import Zone
+from swarmnet.core.network.dns.names import Zone
 
 
 class Known(NamedTuple):

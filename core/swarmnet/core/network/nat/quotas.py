@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
-from swarmnet.core.network.conntrack_table import PORT_QUOTA
 from swarmnet.core.network.datapath.ebpf import FROM_PACKET_SOCKET, FROM_RAW_SOCKET
 from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.core.network.firewall.conntrack_table import PORT_QUOTA
 from swarmnet.core.network.firewall.model import (
     DSTNAT,
     MANGLE,

@@ -7,7 +7,6 @@ from typing import Final
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import INGRESS_LINK, Balancer, ReturnPath
-from swarmnet.core.network.firewall.backend_maps import BackendMap
 from swarmnet.core.network.firewall.model import (
     DSTNAT,
     MANGLE,
@@ -21,6 +20,7 @@ from swarmnet.core.network.firewall.model import (
     version_of,
 )
 from swarmnet.core.network.firewall.nftables import FAMILY
+from swarmnet.core.network.nat.backend_maps import BackendMap
 from swarmnet.core.text.cidr import subnet_of
 
 TABLE: Final = "swarmnet"

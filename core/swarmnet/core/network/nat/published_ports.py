@@ -21,7 +21,6 @@ from swarmnet.core.network.datapath.egress import EGRESS, LOOPBACK
 from swarmnet.core.network.datapath.gate import MARK_MASK
 from swarmnet.core.network.datapath.ports import host_subnet
 from swarmnet.core.network.datapath.steered import LANE_PORTS, Steered
-from swarmnet.core.network.firewall.egress import NO_LOOPBACK
 from swarmnet.core.network.firewall.model import (
     MANGLE,
     SRCNAT,
@@ -33,7 +32,8 @@ from swarmnet.core.network.firewall.model import (
     SetMark,
     version_of,
 )
-from swarmnet.core.network.port_sources import EVERYONE, merged
+from swarmnet.core.network.nat.egress import NO_LOOPBACK
+from swarmnet.core.network.rules.port_sources import EVERYONE, merged
 
 RULE_SET: Final = "swarmnet-ports"
 _FORWARD: Final = Chain("forward", "mangle", MANGLE)

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import ESP_IN_UDP_PORT
-from swarmnet.core.network.host_routes import reported_routes
+from swarmnet.core.network.addressing.host_routes import reported_routes
 
 USE_VPN: Final = "connect the hosts by a VPN: see docs/underlay.md#wireguard"
 _NO_RELAYS: Final = f"If the router cannot forward ports, {USE_VPN}."

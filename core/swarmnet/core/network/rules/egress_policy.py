@@ -12,8 +12,8 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import policy, rule_repairs, rule_urls
-from swarmnet.core.network.policy import Mode
+from swarmnet.core.network.rules import policy, rule_repairs, rule_urls
+from swarmnet.core.network.rules.policy import Mode
 
 LABEL: Final = "swarmnet.allow-to"
 """The service label that holds the rules in stack files and in the Docker API."""

@@ -12,7 +12,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_network, summarize_address_ra
 from typing import Final, NamedTuple
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.rule_urls import WELL_KNOWN_PORTS
+from swarmnet.core.network.rules.rule_urls import WELL_KNOWN_PORTS
 
 _MAX_LENGTH: Final = 512
 """The longest text that is worth correcting. It bounds the cost of the patterns."""

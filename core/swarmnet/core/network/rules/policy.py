@@ -15,7 +15,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import STACK_LABEL, check_name
-from swarmnet.core.network import rule_repairs, rule_urls
+from swarmnet.core.network.rules import rule_repairs, rule_urls
 
 OPTION: Final = "policy"
 """The network option that holds the mode."""

@@ -11,7 +11,7 @@ from ipaddress import ip_network
 from typing import TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.host_routes import reported_routes
+from swarmnet.core.network.addressing.host_routes import reported_routes
 from swarmnet.core.text.hostport import host_of
 
 Numbered: TypeAlias = types.Network | types.Node

@@ -7,7 +7,7 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address, 
 from typing import Final
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network import rule_repairs, rule_urls
+from swarmnet.core.network.rules import rule_repairs, rule_urls
 
 EVERYONE: Final = {4: "0.0.0.0/0", 6: "::/0"}
 _EMBEDDED_IPV4: Final = IPv6Network("::ffff:0:0/96"), IPv6Network("::/96")

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network import egress_policy
-from swarmnet.core.network.shared_domains import is_shared
+from swarmnet.core.network.rules import egress_policy
+from swarmnet.core.network.rules.shared_domains import is_shared
 
 MANY: Final = 16
 

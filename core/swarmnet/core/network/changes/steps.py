@@ -35,9 +35,9 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import ESP_IN_UDP_PORT, SHORT_RETIRE_GRACE_S
 from swarmnet.core.moment import steady
-from swarmnet.core.network.encrypting import Stage, stage_of
+from swarmnet.core.network.addressing.networks import ENCRYPTED, encrypted_port
+from swarmnet.core.network.changes.encrypting import Stage, stage_of
 from swarmnet.core.network.keys.rotation import PREPARE, RETIRE, STABLE, SWITCH, Ack
-from swarmnet.core.network.networks import ENCRYPTED, encrypted_port
 from swarmnet.core.text.timestamps import stamp
 
 _MAX_FORMER_MTUS: Final = 16

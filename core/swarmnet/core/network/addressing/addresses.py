@@ -18,9 +18,9 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, ResourceExhausted
 from swarmnet.core.limits import MAX_NETWORKS
+from swarmnet.core.network.addressing.ipam import allocatable_range
+from swarmnet.core.network.addressing.numbering import HostRoutes, TakenBlocks
 from swarmnet.core.network.endpoints import paired_ipv6
-from swarmnet.core.network.ipam import allocatable_range
-from swarmnet.core.network.numbering import HostRoutes, TakenBlocks
 
 IPNetwork: TypeAlias = IPv4Network | IPv6Network
 

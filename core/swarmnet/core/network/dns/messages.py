@@ -13,7 +13,7 @@ from ipaddress import IPv4Address, IPv6Address
 from itertools import cycle, islice, repeat
 from typing import Final
 
-from swarmnet.core.network.dns_names import Address, View
+from swarmnet.core.network.dns.names import Address, View
 
 NOERROR: Final = 0
 FORMERR: Final = 1

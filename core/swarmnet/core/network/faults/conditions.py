@@ -8,9 +8,9 @@ from typing import Final, Literal, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import ESP_IN_UDP_PORT
-from swarmnet.core.network.conntrack_table import NEARLY_FULL_PERCENT, PORT_QUOTA
-from swarmnet.core.network.nat_causes import NatCause, NatCauses, changed_address
-from swarmnet.core.network.stray_plaintext import STOP_TASKS
+from swarmnet.core.network.faults.nat_causes import NatCause, NatCauses, changed_address
+from swarmnet.core.network.faults.stray_plaintext import STOP_TASKS
+from swarmnet.core.network.firewall.conntrack_table import NEARLY_FULL_PERCENT, PORT_QUOTA
 
 UPDATE_KERNEL_FIRST: Final = (
     "Such a block usually guards against a kernel flaw like CVE-2026-43284 or CVE-2026-46300, so update the "

@@ -16,7 +16,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.differences import removed_and_added
 from swarmnet.core.ids import NO_SERVICE, service_mark
-from swarmnet.core.network.policy import (
+from swarmnet.core.network.rules.policy import (
     ANY_SERVICE,
     ATTACHED,
     UNKNOWN,
