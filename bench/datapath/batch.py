@@ -37,7 +37,6 @@ from swarmnet.core.network.datapath.xfrm import Action, Policy, Sa
 from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 from swarmnet.worker.network.datapath.kernel import Kernel
 from swarmnet.worker.network.firewall.namespace_tables import NamespaceTables
 from swarmnet.worker.network.ipsec import xfrm
@@ -48,6 +47,7 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, NETLINK_XFRM,
 from swarmnet.worker.network.netlink.scanner import Scanner
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.system.memory import enable_memory_wiping, make_full_collections_rare
 
 _NETWORK: Final = "n" * 25
 

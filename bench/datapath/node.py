@@ -37,8 +37,7 @@ from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.host.runtime.switch_interval import set_switch_interval
-from swarmnet.worker.agent import Agent
-from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
+from swarmnet.worker.common.agent import Agent
 from swarmnet.worker.network import reconciler
 from swarmnet.worker.network.datapath.datapath import Datapath
 from swarmnet.worker.network.ipsec import ipsec
@@ -51,6 +50,7 @@ from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
+from swarmnet.worker.system.memory import enable_memory_wiping, make_full_collections_rare
 
 ROTATIONS: Final = 3
 PASSES: Final = 10

@@ -36,8 +36,8 @@ from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 from swarmnet.worker.network.gossip.transport import Gossip
+from swarmnet.worker.system.memory import enable_memory_wiping, make_full_collections_rare
 
 NETWORK: Final = make_id(bytes(range(16)))
 SEEDS: Final = 3

@@ -51,10 +51,10 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.epochs import Epochs, Role
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.vouchers import pair_key
-from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 from swarmnet.worker.network.gossip.datagrams import split_address
 from swarmnet.worker.network.gossip.transport import Gossip
 from swarmnet.worker.network.remote_endpoints import RemoteEndpoints
+from swarmnet.worker.system.memory import enable_memory_wiping, make_full_collections_rare
 
 ROOT: Final = Path(__file__).parents[2]
 ENDPOINTS: Final = 10_000

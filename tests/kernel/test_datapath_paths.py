@@ -181,7 +181,7 @@ def run(host: Host, command: str) -> None:
 
 
 def test_esp_in_udp_holder_leaves_the_workers_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmnet.worker.lasting_processes._ROOT", tmp_path)
+    monkeypatch.setattr("swarmnet.worker.system.lasting_processes._ROOT", tmp_path)
     (tmp_path / "cgroup.controllers").touch()
     with closing(Encapsulation(tmp_path / "pipes", offload=False)) as encapsulation:
         encapsulation.open("127.7.7.8")

@@ -24,7 +24,7 @@ from swarmnet.core.network.gossip.seal import Sealer
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.agent import Agent
+from swarmnet.worker.common.agent import Agent
 from swarmnet.worker.network.datapath.datapath import Capability, Datapath
 from swarmnet.worker.network.datapath.kernel import Kernel
 from swarmnet.worker.network.firewall.firewall import Firewall

@@ -143,7 +143,7 @@ ASCENDING = {
     "a join": (
         value("host.node.enrol.CONNECT_S")
         + value("host.node.enrol.CALL_S")
-        + value("worker.node.JOIN_TIMEOUT_S"),
+        + value("worker.swarm_mode.node.JOIN_TIMEOUT_S"),
         value("cli.connection.daemons.LOCAL_TIMEOUT_S"),
     ),
     "a forwarded DNS query": (
@@ -190,15 +190,15 @@ ASCENDING = {
     "a network's removal waits for its last task": (TASK_STOP_S, limits.NETWORK_REMOVAL_S),
     "a worker waits until a task is drained and killed": (
         DRAIN_S + value("worker.orchestrator.process.shims.KILL_MARGIN_S"),
-        value("worker.agent._STOP_MARGIN_S"),
+        value("worker.common.agent._STOP_MARGIN_S"),
     ),
     "a departure is announced across an election": (
         2 * RAFT.election_max_s,
-        min(value("worker.departure.ANNOUNCE_S"), value("worker.departure.LEADER_S")),
+        min(value("worker.swarm_mode.departure.ANNOUNCE_S"), value("worker.swarm_mode.departure.LEADER_S")),
     ),
     "a host's shutdown lets a task move, and systemd does not cut it short": (
-        value("worker.departure.LEADER_S") + TASK_STOP_S,
-        value("worker.departure.MOVE_S"),
+        value("worker.swarm_mode.departure.LEADER_S") + TASK_STOP_S,
+        value("worker.swarm_mode.departure.MOVE_S"),
         unit_s("shutdown", "TimeoutStopSec"),
     ),
     "a shutdown does not take a busy worker for a hung one": (
@@ -206,7 +206,7 @@ ASCENDING = {
         value("worker.shutdown_socket.SILENCE_S"),
     ),
     "systemd lets a worker announce its restart and close its files": (
-        value("worker.departure.ANNOUNCE_S")
+        value("worker.swarm_mode.departure.ANNOUNCE_S")
         + value("worker.network.policy.archive._CLOSE_S")
         + value("host.aio.background_writer._CLOSE_S"),
         unit_s("worker", "TimeoutStopSec"),

@@ -20,7 +20,7 @@ from swarmnet.manager import metrics as of_manager
 from swarmnet.manager.lag import LoopLag
 from swarmnet.manager.raft.status import RaftMetrics, RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
-from swarmnet.worker import metrics as of_worker
+from swarmnet.worker.common import metrics as of_worker
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
 from swarmnet.worker.network.ipsec.xfrm import SaUse
 from swarmnet.worker.network.nat.conntrack_watch import Usage

@@ -13,11 +13,11 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, Unavailable
 from swarmnet.core.network.leases import Egress, Mount
-from swarmnet.worker.assignment import split_attachments
 from swarmnet.worker.attach import source
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.contract import BadNamespace
 from swarmnet.worker.attach.records import Records
+from swarmnet.worker.common.assignment import split_attachments
 from swarmnet.worker.network.interface import NetworkStatus, SandboxStatus
 from swarmnet.worker.plugins.docker_driver import NetworkDriver
 

@@ -16,7 +16,7 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.host.daemon.metrics import _respond, parse_loopback_address
 from swarmnet.manager import metrics as of_manager
 from swarmnet.manager.lag import LoopLag
-from swarmnet.worker import metrics as of_worker
+from swarmnet.worker.common import metrics as of_worker
 
 ROOT = Path(__file__).parents[3]
 MONITORING = ROOT / "monitoring"

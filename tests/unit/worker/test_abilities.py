@@ -19,7 +19,7 @@ from swarmnet.core.abilities import Ability, report
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.core.network.faults.conditions import describe
 from swarmnet.host.system import distribution, kernel_setup
-from swarmnet.worker import abilities
+from swarmnet.worker.common import abilities
 from swarmnet.worker.network.datapath.datapath import Capability
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.ipsec import ipsec

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmnet.api.v1.types_pb2 import NodeCondition
-from swarmnet.worker.conditions import Conditions
+from swarmnet.worker.common.conditions import Conditions
 
 
 def test_the_narrowest_paths_are_kept_and_hide_no_other_kind():

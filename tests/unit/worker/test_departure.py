@@ -11,8 +11,8 @@ from tests.unit.worker.test_worker_agent import NET, assigned, bench, task
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.worker import shutdown_socket
-from swarmnet.worker.departure import Departure
 from swarmnet.worker.shutdown_socket import ask_worker, serving_shutdown
+from swarmnet.worker.swarm_mode.departure import Departure
 
 __all__ = ["bench"]
 

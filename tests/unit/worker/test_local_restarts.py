@@ -16,8 +16,8 @@ from swarmnet.api.v1.types_pb2 import TASK_STATE_FAILED as FAILED
 from swarmnet.api.v1.types_pb2 import TASK_STATE_PREPARING as PREPARING
 from swarmnet.api.v1.types_pb2 import TASK_STATE_RUNNING as RUNNING
 from swarmnet.core.orchestrator.leader_contact import Alone, Connected, Refused, Unconfirmed
-from swarmnet.worker.agent import Agent
-from swarmnet.worker.assignment import needed_images, split_assignment
+from swarmnet.worker.common.agent import Agent
+from swarmnet.worker.common.assignment import needed_images, split_assignment
 from swarmnet.worker.orchestrator.assigned import TaskAssignment
 from swarmnet.worker.orchestrator.local_restarts import history_files
 from swarmnet.worker.orchestrator.local_restarts.history import History

@@ -8,8 +8,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import ManagerAddress
 from swarmnet.api.v1.local_pb2 import LocalInfo
 from swarmnet.worker.orchestrator.assigned import AssignedTask
-from swarmnet.worker.own_tasks import down_tasks
 from swarmnet.worker.session.addresses import KnownManagers
+from swarmnet.worker.swarm_mode.own_tasks import down_tasks
 
 JOB = {"mode": types.SERVICE_MODE_REPLICATED_JOB}
 

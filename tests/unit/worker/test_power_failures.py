@@ -13,11 +13,11 @@ from tests.unit.worker.test_worker_local import Host
 from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.host.system.files import sync_folder
 from swarmnet.worker.compat.legacy_pair_key import LegacyPairKeyFile
-from swarmnet.worker.membership_files import MembershipFiles
 from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.orchestrator.process import taskdir, volumes
 from swarmnet.worker.orchestrator.shim import shim
 from swarmnet.worker.session.addresses import KnownManagers
+from swarmnet.worker.swarm_mode.membership_files import MembershipFiles
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from swarmnet.core.network.datapath.egress import EgressPool
 from swarmnet.core.network.datapath.layout import LayoutCache
 from swarmnet.core.network.dns.names import Zone
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.worker.assignment import AssignmentCache, split_assignment
+from swarmnet.worker.common.assignment import AssignmentCache, split_assignment
 from swarmnet.worker.network.desired_state import DesiredNetworks, DesiredSandboxes
 from swarmnet.worker.network.dns.naming import Views
 from swarmnet.worker.network.groups import NetworkGroups

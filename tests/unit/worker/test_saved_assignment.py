@@ -9,8 +9,8 @@ import pytest
 
 from swarmnet.api.v1.dispatcher_pb2 import AssignedBlob, Assignment, ScopeKeys
 from swarmnet.host.system.boot import is_in_memory
-from swarmnet.worker import saved_assignment
-from swarmnet.worker.saved_assignment import SavedAssignment
+from swarmnet.worker.swarm_mode import saved_assignment
+from swarmnet.worker.swarm_mode.saved_assignment import SavedAssignment
 
 BOOT_KEY = b"k" * 32
 KEYS = [ScopeKeys(scope="net")]

@@ -15,7 +15,7 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import StandIn, running
 from tests.unit.worker.test_worker_local import Host, join
 
-from swarmnet.worker import saved_state
+from swarmnet.worker.system import saved_state
 
 
 def _page(generation: int, *, notifies: bool = True) -> bytes:

@@ -15,7 +15,7 @@ from swarmnet.core.network.keys.derivation import esp_key
 from swarmnet.core.network.keys.rotation import Terms
 from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.network.leases import Key, Want
-from swarmnet.worker import store_mode
+from swarmnet.worker.cluster_store import store_mode
 from swarmnet.worker.network.datapath.datapath import Capability
 from swarmnet.worker.network.kvstore import keyring, registry
 from swarmnet.worker.network.kvstore.stores.address import parse
@@ -113,7 +113,7 @@ class Cluster:
 async def cluster(tmp_path, monkeypatch):
     store = MemoryStore()
     monkeypatch.setattr(store_mode, "open_store", lambda _: store)
-    monkeypatch.setattr("swarmnet.worker.store_member._no_encryption_reason", lambda *_: "")
+    monkeypatch.setattr("swarmnet.worker.cluster_store.store_member._no_encryption_reason", lambda *_: "")
     monkeypatch.setattr(registry, "INITIALIZE_DELAY_S", 0)
     monkeypatch.setattr(keyring, "_TERMS", Terms(period_s=3600, deadline_s=3600, grace_s=0.01))
     monkeypatch.setattr(ShimStarter, "prepare", lambda *_: None)  # no task starts

@@ -28,9 +28,9 @@ from swarmnet.core.network.dns.names import View
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.epochs import Epochs
-from swarmnet.worker import agent as agent_module
-from swarmnet.worker.agent import Agent
-from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.common import agent as agent_module
+from swarmnet.worker.common.agent import Agent
+from swarmnet.worker.common.assignment import split_assignment
 from swarmnet.worker.network import reconciler as network_module
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.keys.scopes import key_report

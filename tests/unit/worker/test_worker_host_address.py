@@ -13,9 +13,10 @@ from tests.unit.fake_addresses import FakeAddresses
 
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.host.aio.cancellation import cancel_and_wait
-from swarmnet.worker import command, host_address
+from swarmnet.worker import command
+from swarmnet.worker.address import host_address
+from swarmnet.worker.address.host_address import AddressWatch, for_joining, is_guest_bridge, remember
 from swarmnet.worker.config import Config
-from swarmnet.worker.host_address import AddressWatch, for_joining, is_guest_bridge, remember
 from swarmnet.worker.network.netlink.rtnetlink import Link
 
 OLD, NEW, SHARED, ELSEWHERE = "10.0.0.21", "10.0.0.77", "10.0.0.100", "10.8.0.2"

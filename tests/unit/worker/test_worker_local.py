@@ -45,7 +45,7 @@ from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.dns.saved_views import SavedViews
 from swarmnet.worker.network.ipsec.probes import PeerProbes
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels
-from swarmnet.worker.node import Worker
+from swarmnet.worker.swarm_mode.node import Worker
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ from tests.e2e.forensics import KeyMaterial, found
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.host.runtime.memory import wiping_environment
-from swarmnet.worker import memory
+from swarmnet.worker.system import memory
 
 _READ_FREED = """
 import ctypes

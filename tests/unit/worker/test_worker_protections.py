@@ -19,12 +19,15 @@ from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.identity.session_proof import is_renewal_signed_by, is_signed_by
 from swarmnet.host.node.identity_files import IdentityFiles, Plain
-from swarmnet.worker import command, memory, runtime, saved_state, store_mode
+from swarmnet.worker import command
+from swarmnet.worker.cluster_store import store_mode
+from swarmnet.worker.common import runtime
 from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.kvstore.stores.address import parse
 from swarmnet.worker.network.overlay import plaintext_sinks
 from swarmnet.worker.orchestrator import executors
 from swarmnet.worker.orchestrator.process.shims import ShimStarter
+from swarmnet.worker.system import memory, saved_state
 
 __all__ = ["host", "manager"]
 
@@ -151,7 +154,7 @@ async def test_sender_of_plaintext_is_reported(host, manager, monkeypatch):
 
 
 async def test_restarted_worker_maintains_its_networks_without_a_manager(host, manager, monkeypatch):
-    monkeypatch.setattr("swarmnet.worker.saved_assignment.is_in_memory", lambda _: True)
+    monkeypatch.setattr("swarmnet.worker.swarm_mode.saved_assignment.is_in_memory", lambda _: True)
     async with host.up() as stub:
         (await joined(stub, manager)).assign(with_network(manager))
         await until(lambda: host.kernel.desired and host.kernel.desired[-1].networks)

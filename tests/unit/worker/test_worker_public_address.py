@@ -13,7 +13,7 @@ from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.worker.host_address import remember
+from swarmnet.worker.address.host_address import remember
 
 OLD, NEW, OTHER, PRIVATE = "203.0.113.7", "203.0.113.8", "203.0.113.9", "192.168.1.2"
 FOLLOW = "--follow-public-addr"

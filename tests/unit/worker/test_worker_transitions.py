@@ -28,7 +28,7 @@ from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1.images_pb2 import ImagesQuestion
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.host.node.identity_files import IdentityFiles
-from swarmnet.worker import store_mode
+from swarmnet.worker.cluster_store import store_mode
 from swarmnet.worker.network.kvstore.stores.address import parse
 from swarmnet.worker.orchestrator.executors import Executors
 from swarmnet.worker.orchestrator.process.shims import ShimStarter

@@ -9,7 +9,7 @@ from typing import Final
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text import hostport
 from swarmnet.worker.network.kvstore.stores.address import StoreAddress
-from swarmnet.worker.run_files import VIEWS_FILE
+from swarmnet.worker.system.run_files import VIEWS_FILE
 
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 

@@ -7,7 +7,7 @@ import os
 from swarmnet.host.runtime.encoding import ensure_utf8_mode
 from swarmnet.host.runtime.memory import disable_core_dumps, keep_heap_small
 from swarmnet.host.runtime.switch_interval import set_switch_interval
-from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
+from swarmnet.worker.system.memory import enable_memory_wiping, make_full_collections_rare
 
 
 def main() -> None:
@@ -33,7 +33,7 @@ def _answer_saved_names() -> None:
     from pathlib import Path
 
     from swarmnet.worker.network.dns.early_answers import EARLY_ANSWERS
-    from swarmnet.worker.run_files import DEFAULT_RUN_DIR, VIEWS_FILE
+    from swarmnet.worker.system.run_files import DEFAULT_RUN_DIR, VIEWS_FILE
 
     parser = argparse.ArgumentParser(add_help=False, exit_on_error=False)
     parser.add_argument("--run-dir", type=Path, default=DEFAULT_RUN_DIR)

@@ -13,7 +13,7 @@ from swarmnet.core.abilities import Ability
 from swarmnet.host.runtime.interpreter import PYTHON
 from swarmnet.host.system import esp_modules
 
-_PROBE: Final = (*PYTHON, "-P", "-m", "swarmnet.worker.abilities")
+_PROBE: Final = (*PYTHON, "-P", "-m", "swarmnet.worker.common.abilities")
 
 
 def findings(worker: LocalInfo | None, ip_version: int = 4) -> Iterator[Finding]:

@@ -1,6 +1,6 @@
 """Chooses a manager's address if the operator set none, and follows its changes, as by DHCP.
 
-Workers do the same (worker/host_address.py).
+Workers do the same (worker/address/host_address.py).
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.endpoint_keys import sign_endpoints
 from swarmnet.manager.network.keymanager import KeyManager, rekey_after_silence, rekey_without
-from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.common.assignment import split_assignment
 
 NET = "net-net"
 DOWN, READY, UNKNOWN = types.NODE_STATE_DOWN, types.NODE_STATE_READY, types.NODE_STATE_UNKNOWN

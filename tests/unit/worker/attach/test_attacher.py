@@ -27,11 +27,11 @@ from swarmnet.core.network import leases
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.leases import Key, Lease, State, Want
 from swarmnet.host.aio.cancellation import cancel_and_wait
-from swarmnet.worker.assignment import split_attachments
 from swarmnet.worker.attach import attacher, mounts, records, source
 from swarmnet.worker.attach.attacher import Request
 from swarmnet.worker.attach.mounts import Namespace
 from swarmnet.worker.attach.store import resume_process
+from swarmnet.worker.common.assignment import split_attachments
 from swarmnet.worker.compat.store_records import new_record
 from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
 from swarmnet.worker.network.overlay import namespaces

@@ -11,7 +11,7 @@ from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
 from swarmnet.core.network.datapath.layout import layout
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.paths.sources import Sources
-from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.common.assignment import split_assignment
 from swarmnet.worker.network.desired_state import DesiredNetworks
 
 W2, W3 = Peer("w2", 2, "192.0.2.2"), Peer("w3", 3, "192.0.2.3")

@@ -13,7 +13,7 @@ from swarmnet.core.network.faults.conditions import kind_name, subject_of
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.paths.path import TICK_S
 from swarmnet.core.network.paths.probe import HEADER_BYTES, Probe, decode, encode, greeting, headers, tag
-from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.common.assignment import split_assignment
 from swarmnet.worker.network.paths.prober import Prober
 from swarmnet.worker.network.paths.traffic import Traffic
 from swarmnet.worker.network.report import NetworkReport, Report

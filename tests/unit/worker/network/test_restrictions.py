@@ -34,7 +34,7 @@ from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.manager.orchestrator.allocator import Allocator
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 from swarmnet.manager.store import Store
-from swarmnet.worker.assignment import split_assignment, split_attachments
+from swarmnet.worker.common.assignment import split_assignment, split_attachments
 from swarmnet.worker.network.interface import Sandbox
 
 NODE = "node-w1"

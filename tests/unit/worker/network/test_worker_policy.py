@@ -15,7 +15,7 @@ from swarmnet.core.network.dns.names import View
 from swarmnet.core.network.endpoints import Endpoint, mac_of
 from swarmnet.core.network.rules import policy
 from swarmnet.core.network.rules.network_elements import Key, Rules, compile_rules
-from swarmnet.worker.assignment import AssignmentCache, split_assignment
+from swarmnet.worker.common.assignment import AssignmentCache, split_assignment
 from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.interface import AssignedNetwork
 

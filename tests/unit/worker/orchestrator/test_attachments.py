@@ -15,7 +15,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from swarmnet.worker.assignment import split_attachments
+from swarmnet.worker.common.assignment import split_attachments
 from swarmnet.worker.orchestrator import attachments
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.docker import holder

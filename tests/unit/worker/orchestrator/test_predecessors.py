@@ -10,7 +10,7 @@ from tests.unit.worker.test_worker_agent import assigned, bench, task
 from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.worker import agent
+from swarmnet.worker.common import agent
 from swarmnet.worker.orchestrator.predecessors import Claim, Occupants
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.shim import shim

@@ -11,7 +11,7 @@ from tests.waiting import until_notified
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.preparation import FAILED, READY, REQUESTED
-from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.common.assignment import split_assignment
 from swarmnet.worker.config import RESOLV_CONF
 from swarmnet.worker.orchestrator.docker import containers
 from swarmnet.worker.orchestrator.docker.client import Engine

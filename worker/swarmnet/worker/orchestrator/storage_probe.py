@@ -24,7 +24,7 @@ from swarmnet.core.orchestrator.storage import (
 from swarmnet.worker.orchestrator.process.private import mount_table, unescape_path
 from swarmnet.worker.orchestrator.process.volumes import has_files
 from swarmnet.worker.orchestrator.task_spec import TaskSpec
-from swarmnet.worker.threads import Threads
+from swarmnet.worker.system.threads import Threads
 
 FindVolume: TypeAlias = Callable[[str, bool], Awaitable[Backing | None]]
 """Returns what a named volume is to a process or, with True, to a container. None: it does not exist."""

@@ -37,7 +37,7 @@ from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.preparations import Explain, Preparations, Request, blame_host
 from swarmnet.worker.orchestrator.process import shutdown
 from swarmnet.worker.orchestrator.task_spec import ImageUser, TaskSpec
-from swarmnet.worker.threads import Threads
+from swarmnet.worker.system.threads import Threads
 
 log = structlog.get_logger()
 _STUCK_START_S: Final = 15.0

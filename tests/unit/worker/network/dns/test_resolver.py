@@ -28,7 +28,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.dns.names import View
 from swarmnet.host.system.resolv_conf import task_resolv_conf
-from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.common.assignment import split_assignment
 from swarmnet.worker.network.dns import forwarder, resolver, server, upstream
 from swarmnet.worker.network.dns.early_answers import Sockets
 from swarmnet.worker.network.dns.host_config import HostFiles

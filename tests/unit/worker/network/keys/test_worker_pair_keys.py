@@ -10,7 +10,7 @@ from swarmnet.core.network.datapath.xfrm import fingerprint
 from swarmnet.core.network.keys.derivation import esp_key
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.common.assignment import split_assignment
 from swarmnet.worker.network.desired_state import DesiredNetworks
 from swarmnet.worker.network.groups import NetworkGroups
 from swarmnet.worker.network.keys.scopes import parse_scopes

@@ -26,7 +26,7 @@ from swarmnet.worker.orchestrator.images import leftovers, merged, oci
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process import volumes
-from swarmnet.worker.threads import Threads
+from swarmnet.worker.system.threads import Threads
 
 pytestmark = pytest.mark.root
 MIB = 1 << 20

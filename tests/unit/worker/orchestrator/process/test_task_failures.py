@@ -16,7 +16,6 @@ from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion
-from swarmnet.worker import threads
 from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.images import images
 from swarmnet.worker.orchestrator.images.image_service import ImageService
@@ -26,7 +25,8 @@ from swarmnet.worker.orchestrator.process.taskdir import TaskDirectory
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.shim.status_file import StatusFile
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
-from swarmnet.worker.threads import Threads
+from swarmnet.worker.system import threads
+from swarmnet.worker.system.threads import Threads
 
 pytestmark = pytest.mark.root
 

@@ -28,9 +28,9 @@ from swarmnet.core.network.datapath.desired import Desired, Fallback, needs_enca
 from swarmnet.core.network.datapath.steered import Steered, steered_of
 from swarmnet.core.network.datapath.xfrm import Sa, SaId
 from swarmnet.host.system import libc
-from swarmnet.worker.lasting_processes import move_out_of_worker
 from swarmnet.worker.network.ipsec.steering import steer_to
 from swarmnet.worker.network.netlink.netlink import family_of
+from swarmnet.worker.system.lasting_processes import move_out_of_worker
 
 log = structlog.get_logger()
 

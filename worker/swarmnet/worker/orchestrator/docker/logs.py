@@ -22,7 +22,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.frames import read_lines
-from swarmnet.worker.threads import Threads
+from swarmnet.worker.system.threads import Threads
 
 _IDLE_S: Final = 10.0
 """How long a response stays open for the next request."""

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.host.system.files import make_folder
-from swarmnet.worker.threads import Threads
+from swarmnet.worker.system.threads import Threads
 
 BLOBS: Final = ".blobs"
 """The directory in the store that holds the downloads of unfinished pulls."""

@@ -23,7 +23,7 @@ from swarmnet.host.system.files import make_folder
 from swarmnet.host.system.oom import remove_oom_protection
 from swarmnet.worker.orchestrator.images.leftovers import temporary_folder, writing
 from swarmnet.worker.orchestrator.process.programs import program
-from swarmnet.worker.threads import Threads, run_to_end
+from swarmnet.worker.system.threads import Threads, run_to_end
 
 _MAX_CONCURRENT: Final = 4
 _TIMEOUT_S: Final = 3.5

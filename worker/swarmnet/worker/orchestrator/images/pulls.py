@@ -20,7 +20,7 @@ from swarmnet.host.system import disk
 from swarmnet.host.system.files import make_folder, sync_folder
 from swarmnet.worker.orchestrator.images.leftovers import BLOBS, temporary_folder
 from swarmnet.worker.orchestrator.single_flight import SingleFlight
-from swarmnet.worker.threads import Threads, run_to_end
+from swarmnet.worker.system.threads import Threads, run_to_end
 
 _MAX_CONCURRENT: Final = 4
 _FIRST_PAUSE_S: Final = 2.0

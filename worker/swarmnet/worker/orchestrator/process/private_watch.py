@@ -19,7 +19,7 @@ from swarmnet.core.limits import EXECUTION_TIMEOUT_S
 from swarmnet.worker.orchestrator.process import private, taskdir
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.orchestrator.sandbox.rootfs import SCRATCH
-from swarmnet.worker.threads import Threads
+from swarmnet.worker.system.threads import Threads
 
 log = structlog.get_logger()
 

@@ -3,7 +3,7 @@
 swarmnet-shutdown.service runs this before the worker, the network and the file systems are stopped. The shims
 are signalled directly, so no worker needs to run. A worker that does run keeps serving DNS and keys, but
 starts no task and reports only the ends that the managers asked for: they might schedule replacements on
-this host again. Before all this, that worker moves clients and tasks away (worker/departure.py).
+this host again. Before all this, that worker moves clients and tasks away (worker/swarm_mode/departure.py).
 """
 
 from __future__ import annotations

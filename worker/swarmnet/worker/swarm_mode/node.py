@@ -36,25 +36,25 @@ from swarmnet.host.node import address_choice
 from swarmnet.host.node.enrol import Enrolment, enrol, identity_from_take_over
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 from swarmnet.host.system import docker_swarm, own_address
-from swarmnet.worker import saved_assignment
+from swarmnet.worker.address.host_address import for_joining, remember, with_current_address
 from swarmnet.worker.attach import records
 from swarmnet.worker.attach.attacher import Attacher
+from swarmnet.worker.common.metrics import Reading
+from swarmnet.worker.common.runtime import Datapath, ShowNetworks
 from swarmnet.worker.config import Config
-from swarmnet.worker.host_address import for_joining, remember, with_current_address
 from swarmnet.worker.locks import lock
-from swarmnet.worker.membership import MakeDatapath, MakeGossip, Membership
-from swarmnet.worker.membership_files import MembershipFiles
-from swarmnet.worker.memory import Sweeper, collect_frozen
-from swarmnet.worker.metrics import Reading
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors, make_store
 from swarmnet.worker.orchestrator.host_health import HostHealth
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.task_spec import has_ended
-from swarmnet.worker.runtime import Datapath, ShowNetworks
 from swarmnet.worker.session.addresses import KnownManagers
-from swarmnet.worker.threads import run_to_end
+from swarmnet.worker.swarm_mode import saved_assignment
+from swarmnet.worker.swarm_mode.membership import MakeDatapath, MakeGossip, Membership
+from swarmnet.worker.swarm_mode.membership_files import MembershipFiles
+from swarmnet.worker.system.memory import Sweeper, collect_frozen
+from swarmnet.worker.system.threads import run_to_end
 
 log = structlog.get_logger()
 

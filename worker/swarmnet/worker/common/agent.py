@@ -20,7 +20,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError, one_line
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.dns.endpoint_digests import differences
-from swarmnet.worker.assignment import AssignmentCache, split_assignment
+from swarmnet.worker.common.assignment import AssignmentCache, split_assignment
 from swarmnet.worker.network.interface import NetworkAssignment, NetworkStatus, Sandbox
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment

@@ -24,11 +24,11 @@ from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.kvstore.records import is_command, is_container
 from swarmnet.core.network.leases import Grants
 from swarmnet.host.system import own_address
-from swarmnet.worker import saved_state
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.mounts import Mounts
 from swarmnet.worker.attach.records import Records
 from swarmnet.worker.attach.store import StoreLeases, resume_process
+from swarmnet.worker.common.runtime import Datapath, Runtime, ShowNetworks
 from swarmnet.worker.config import Config
 from swarmnet.worker.network.interface import NetworkAssignment
 from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
@@ -47,7 +47,7 @@ from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
 from swarmnet.worker.orchestrator.assigned import AssignedTask, TaskAssignment
 from swarmnet.worker.orchestrator.store_processes import ExitWatch, LocalDispatcher
 from swarmnet.worker.orchestrator.task_spec import has_ended
-from swarmnet.worker.runtime import Datapath, Runtime, ShowNetworks
+from swarmnet.worker.system import saved_state
 
 log = structlog.get_logger()
 

@@ -22,12 +22,11 @@ from swarmnet.core.network.nat.quotas import PUBLISHED_PORTS
 from swarmnet.core.text import hostport
 from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.system import own_address
-from swarmnet.worker.abilities import Abilities, ProbedDatapath
-from swarmnet.worker.agent import Agent, ExternalContainers
-from swarmnet.worker.conditions import Conditions
+from swarmnet.worker.common.abilities import Abilities, ProbedDatapath
+from swarmnet.worker.common.agent import Agent, ExternalContainers
+from swarmnet.worker.common.conditions import Conditions
+from swarmnet.worker.common.metrics import HostReading
 from swarmnet.worker.config import Config
-from swarmnet.worker.memory import Sweeper
-from swarmnet.worker.metrics import HostReading
 from swarmnet.worker.network.dns.host_config import HostFiles
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.network.dns.resolver import Resolvers
@@ -46,6 +45,7 @@ from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFil
 from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 from swarmnet.worker.session import node_queries
+from swarmnet.worker.system.memory import Sweeper
 
 log = structlog.get_logger()
 

@@ -27,7 +27,7 @@ from swarmnet.host.node import address_choice
 from swarmnet.host.node.address_choice import Choice
 from swarmnet.host.system import own_address
 from swarmnet.host.system.stalls import Stalled
-from swarmnet.worker import public_address
+from swarmnet.worker.address import public_address
 from swarmnet.worker.config import Config
 from swarmnet.worker.network.netlink import rtnetlink
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink

@@ -20,14 +20,14 @@ from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.store import attach_process
+from swarmnet.worker.cluster_store.store_member import StoreModeMember
+from swarmnet.worker.cluster_store.store_overview import StoreOverview
+from swarmnet.worker.common.metrics import Reading, StoreReading
+from swarmnet.worker.common.runtime import Datapath, ShowNetworks
 from swarmnet.worker.config import Config
 from swarmnet.worker.locks import lock
-from swarmnet.worker.metrics import Reading, StoreReading
 from swarmnet.worker.network.kvstore.stores.address import StoreAddress
 from swarmnet.worker.network.kvstore.stores.open import open_store
-from swarmnet.worker.runtime import Datapath, ShowNetworks
-from swarmnet.worker.store_member import StoreModeMember
-from swarmnet.worker.store_overview import StoreOverview
 
 
 class StoreModeWorker:

@@ -35,21 +35,19 @@ from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.host.node.renewal import Renewal
 from swarmnet.host.system import own_address
 from swarmnet.host.system.stalls import Stalled
-from swarmnet.worker import public_address, saved_assignment, saved_state
-from swarmnet.worker.assignment import needed_images, split_attachments
+from swarmnet.worker.address import public_address
+from swarmnet.worker.address.host_address import AddressWatch
 from swarmnet.worker.attach import records
 from swarmnet.worker.attach.attacher import Attacher
 from swarmnet.worker.attach.mounts import Mounts
 from swarmnet.worker.attach.source import Managers
+from swarmnet.worker.common.assignment import needed_images, split_attachments
+from swarmnet.worker.common.metrics import MemberReading
+from swarmnet.worker.common.runtime import Datapath, Runtime, ShowNetworks
 from swarmnet.worker.config import Config
-from swarmnet.worker.departure import Departure
-from swarmnet.worker.host_address import AddressWatch
-from swarmnet.worker.metrics import MemberReading
 from swarmnet.worker.network.reconciler import Discovery
 from swarmnet.worker.orchestrator.assigned import AssignedTask
 from swarmnet.worker.orchestrator.volume_watch import VolumeWatch
-from swarmnet.worker.own_tasks import OwnTasks, down_tasks
-from swarmnet.worker.runtime import Datapath, Runtime, ShowNetworks
 from swarmnet.worker.session import node_queries
 from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.exec_sessions import ExecSessions, Program
@@ -61,6 +59,10 @@ from swarmnet.worker.session.promotion import Promotion
 from swarmnet.worker.session.reachability import Reachability
 from swarmnet.worker.session.reconnection import probe_managers
 from swarmnet.worker.session.stream import Session
+from swarmnet.worker.swarm_mode import saved_assignment
+from swarmnet.worker.swarm_mode.departure import Departure
+from swarmnet.worker.swarm_mode.own_tasks import OwnTasks, down_tasks
+from swarmnet.worker.system import saved_state
 
 log = structlog.get_logger()
 

@@ -16,9 +16,9 @@ from swarmnet.host.node import address_choice
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.host.system.files import sync_folder
-from swarmnet.worker import public_address
+from swarmnet.worker.address import public_address
+from swarmnet.worker.address.host_address import remember
 from swarmnet.worker.config import Config
-from swarmnet.worker.host_address import remember
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.keys import epoch_pair_keys
 from swarmnet.worker.network.keys.pair_key_file import PairKeyFile

@@ -15,9 +15,9 @@ from swarmnet.core import abilities
 from swarmnet.core.errors import Conflict, FailedPrecondition, Unavailable
 from swarmnet.core.network.kvstore import changes, overview
 from swarmnet.core.network.kvstore.records import is_retained
+from swarmnet.worker.cluster_store.store_member import StoreModeMember
 from swarmnet.worker.session import node_queries
 from swarmnet.worker.session.reachability import Reachability
-from swarmnet.worker.store_member import StoreModeMember
 
 _PING_AFTER_S: Final = 1.0
 """The delay that puts the pings inside the capture of a verification, like its own probes."""
