@@ -996,7 +996,7 @@ Global___AppliedQuestion: _TypeAlias = AppliedQuestion  # noqa: Y015
 
 @_typing.final
 class EndpointDigests(_message.Message):
-    """The endpoints that the managers expect on a network, hashed into buckets (core/network/endpoint_digests.py)."""
+    """The endpoints that the managers expect on a network, hashed into buckets (core/network/dns/endpoint_digests.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

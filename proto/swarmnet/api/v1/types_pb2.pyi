@@ -2041,7 +2041,7 @@ class Network(_message.Message):
 
     @_builtins.property
     def encrypting(self) -> Global___Encrypting:
-        """Changes of a running network (core/network/steps.py). Since 0.5.0.
+        """Changes of a running network (core/network/changes/steps.py). Since 0.5.0.
         set from UpdateNetwork's `encrypted` until no node can send plaintext
         """
 

@@ -451,6 +451,7 @@ class Membership:
         self._show_networks([*(e.network for e in assignment.networks), *assignment.attachable_networks])
 
     def _on_assignment(self, assignment: dispatcher.Assignment) -> None:
+        """Hand an assignment to the components. They act on it only later, so their order does not matter."""
         self.cluster_version = assignment.cluster_version
         self.data_path_port = assignment.data_path_port
         self.has_lanes = any(each.network.lane_indices for each in assignment.networks)

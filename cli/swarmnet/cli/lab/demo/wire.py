@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST, ESP_IN_UDP_PORT, PLAIN_VXLAN_PORT
-from swarmnet.core.network.paths.probe import GROUP_MAC
+from swarmnet.core.network.datapath.headers import GROUP_MAC
 from swarmnet.host.system import libc
 
 MARKER: Final = b"swarmnet-demo-payload"

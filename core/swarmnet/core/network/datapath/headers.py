@@ -8,6 +8,8 @@ ARP, IPV4, IPV6 = 0x0806, 0x0800, 0x86DD
 ICMP, TCP, UDP, IPV6_FRAGMENT, ICMPV6 = 1, 6, 17, 44, 58
 IPV6_OPTIONS: Final = (0, 43, 60)
 """The extension headers that state their length: hop-by-hop options, routing and destination options."""
+GROUP_MAC: Final = bytes.fromhex("0180c200000e")
+"""The destination of path probes: a link-local group address (IEEE 802.1Q, 8.6.3)."""
 
 TO_MAC_ADDRESS, SOURCE_MAC, MAC_ADDRESS, TYPE, IP = 2, 6, 8, 12, 14
 """The `_ADDRESS` of a MAC is its last four bytes."""

@@ -34,8 +34,8 @@ from swarmnet.core.network.datapath.frames import (
     address_in,
     assemble,
 )
+from swarmnet.core.network.datapath.headers import GROUP_MAC
 from swarmnet.core.network.datapath.matching import find_transport, pass_if_among
-from swarmnet.core.network.paths.probe import GROUP_MAC
 
 MAX_MESH_TASKS: Final = 3000
 """The most senders that the tunnel's filter can list: a classic program has at most 4,096 instructions."""

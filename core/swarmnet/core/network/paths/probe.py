@@ -6,10 +6,9 @@ import hmac
 import struct
 from typing import Final, NamedTuple
 
+from swarmnet.core.network.datapath.headers import GROUP_MAC
 from swarmnet.core.secret import SecretBytes
 
-GROUP_MAC: Final = bytes.fromhex("0180c200000e")
-"""A link-local group address (IEEE 802.1Q, 8.6.3)."""
 ETHERTYPE: Final = 0x88B5
 TAG_BYTES: Final = 8
 _HEAD: Final = struct.Struct("!II6sHIH")
