@@ -188,9 +188,10 @@ def test_stateful_reader_starts_beside_a_writer_that_looks_like_it(swarm):
     assert swarm.running_on("reader") == ["w3"]
 
 
-def test_docker_volume_that_no_stateful_slot_used_does_not_hold_back_a_process(swarm):
+def test_docker_volume_that_no_slot_used_holds_back_a_stateful_process(swarm):
     swarm.give("w3", docker=True)
-    swarm.create("db", DB)
+    assert "separate volumes" in swarm.create("db", DB)
+    swarm.run("volume choose --empty --node=w3 data db.1")
     assert swarm.running_on("db") == ["w3"]
 
 
