@@ -37,6 +37,7 @@ NEEDS_NO_QUOTES: Final = {
     "cli/commands/swarm/ca.py": {"kind"},
     "cli/doctor/programs.py": {"' '.join(dict.fromkeys((_ALL.get(name, name) for name in names)))"},
     "cli/doctor/host_checks.py": {"kind", "modules"},
+    "core/network/faults/beside_docker.py": {"other"},
     "core/network/nat/egress.py": {"e"},  # in an nft rule, not a command
     "host/system/kernel_setup.py": {"argument", "modules", "package", "system.manager"},
     "host/node/enrol.py": {"wanted"},
@@ -142,7 +143,8 @@ def test_every_mentioned_command_exists(source: object, example: tuple[str, str]
 @pytest.mark.slow
 def test_commands_suggested_to_docker_users_have_only_dockers_options() -> None:
     known = set(re.findall(r"`(--[a-z-]+)`", (ROOT / "docs/docker-options.md").read_text()))
-    known |= {"--autolock", "--availability", "--help", "--rotate"}  # of commands that the page omits
+    # Docker's options of commands that the page omits
+    known |= {"--autolock", "--availability", "--data-path-port", "--help", "--rotate"}
     suggested = (
         with_docker_commands(f"`swarmnet {each}`") for _, each in messages(("core", "manager", "worker"))
     )

@@ -11,7 +11,7 @@ UNSYNCED = """
     network/nat/open_containers network/netlink/conntrack_settings
     network/overlay/foreign network/paths/prober
     network/policy/task_names network/remote_endpoints network/remote_endpoints plugins/client
-    orchestrator/local_restarts/history_files saved_assignment
+    orchestrator/local_restarts/history_files swarm_mode/saved_assignment
 """
 """The worker's modules, once for each such call."""
 

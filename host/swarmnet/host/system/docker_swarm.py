@@ -37,7 +37,7 @@ def find() -> DockerSwarm | None:
 
 def check_listener(address: str) -> None:
     """Raise FailedPrecondition, with the options to use, if Docker's swarm has the port of HOST:PORT."""
-    host, port = hostport.split(address, 0)
+    host, port = hostport.host_of(address), int(address.rpartition(":")[2])
     if port in DOCKER_PORTS and _is_in_use(host, port) and (swarm := find()):
         raise FailedPrecondition(
             f"cannot listen at {address}: Docker's swarm uses port {port} on this host", hint=swarm.options
