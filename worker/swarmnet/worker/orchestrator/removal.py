@@ -17,9 +17,10 @@ from swarmnet.worker.orchestrator.process.private import mount_table, unescape_p
 
 def mount_in(folder: Path) -> Path | None:
     """Return a mount point at or beneath `folder`, or None. A symbolic link has none."""
-    real = Path(os.path.realpath(folder.parent), folder.name)
-    # Network namespaces hold no files, and there is one for each task.
-    points = (unescape_path(line.split(" ")[4]) for line in mount_table() if " - nsfs " not in line)
+    real = os.path.join(os.path.realpath(folder.parent), folder.name)
+    # Every task's end comes here, so only the lines that may name the folder are parsed.
+    lines = (line for line in mount_table() if real in line or "\\" in line)
+    points = (unescape_path(line.split(" ")[4]) for line in lines if " - nsfs " not in line)
     return next((each for each in points if f"{each}/".startswith(f"{real}/")), None)
 
 

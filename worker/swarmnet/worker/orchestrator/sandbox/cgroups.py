@@ -258,19 +258,22 @@ def _controllers(v2: Path) -> Sequence[str]:
 
 
 def _trees(root: Path) -> list[Path]:
-    return [_v2_root(root), *(root / each for each in ("cpu", "cpuacct", "memory", "pids"))]
+    if (v2 := _v2_root(root)) == root:
+        return [root]
+    return [v2, *(root / each for each in ("cpu", "cpuacct", "memory", "pids"))]
 
 
-def _groups(task_id: str, root: Path) -> Iterator[Path]:
-    for parent in _trees(root):
-        if (group := parent / _PARENT / task_id).is_dir():
-            yield group
+def _groups(task_id: str, root: Path) -> list[Path]:
+    """Return the paths at which a task may have a cgroup."""
+    return [tree.joinpath(_PARENT, task_id) for tree in _trees(root)]
 
 
 def release(task_id: str, root: Path = ROOT) -> None:
     """Remove the cgroups of a task that has ended."""
     for group in _groups(task_id, root):
-        with suppress(OSError):  # a process is still exiting; the cgroup then stays until reboot
+        with suppress(
+            OSError
+        ):  # it is missing, or has a process that is still exiting and stays until reboot
             group.rmdir()
 
 
