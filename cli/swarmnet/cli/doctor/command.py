@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 import click
 
@@ -35,6 +36,9 @@ def doctor(session: Session, *, host_only: bool, format_: str) -> None:
     findings = list(host_checks.host_findings(session.run_dir, STATE_DIR))
     if not host_only:
         findings += _swarm(session)
+    if any(each.subject == "encryption" and each.state == "ok" for each in findings):
+        # The swarm has all the ESP that its networks need, so this host's lack of it is only a hint.
+        findings = [replace(each, state="ok") if each.subject == "ESP" else each for each in findings]
     print_findings(findings, format_)
     if is_degraded(findings):
         raise SystemExit(EXIT_DEGRADED)
@@ -49,6 +53,8 @@ def _swarm(session: Session) -> Iterator[Finding]:
     except (FailedPrecondition, Unavailable) as error:
         if isinstance(error, NotAManager) and error.is_store_mode:
             yield from _cluster_store(session)
+        elif isinstance(error, NotAManager):
+            yield Finding("swarm", "not checked: this host is not a manager")
         else:
             yield Finding("swarm", f"not checked: {error.message}", "ok")
         return

@@ -90,6 +90,14 @@ def _exported(library: ctypes.CDLL, context: ctypes.c_void_p) -> bytes:
         os.close(memory)
 
 
+def is_installed() -> bool:
+    try:
+        _load()
+    except FileNotFoundError:
+        return False
+    return True
+
+
 @cache
 def _load() -> ctypes.CDLL:
     try:

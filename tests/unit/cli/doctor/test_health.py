@@ -205,20 +205,51 @@ def test_missing_conntrack_timeouts_are_a_hint() -> None:
 
 
 def test_old_kernel_without_mount_setattr_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert list(host_checks._old_kernel([])) == []
+    assert list(host_checks._process_tasks([])) == []
 
     def lacking(result: int, what: str) -> int:
         raise OSError(errno.ENOSYS, what)
 
     monkeypatch.setattr(host_checks.libc, "check", lacking)
     monkeypatch.setattr(host_checks, "_ENGINES", ())
-    (finding,) = host_checks._old_kernel([])
+    (finding,) = host_checks._process_tasks([])
     assert (finding.state, "Linux 5.12" in finding.fix) == ("problem", True)
     monkeypatch.setattr(host_checks, "_ENGINES", ("/run/docker.sock",))
     monkeypatch.setattr(host_checks, "connect_error", lambda _: "")
-    (finding,) = host_checks._old_kernel(["worker"])
+    (finding,) = host_checks._process_tasks(["worker"])
     assert finding.state == "warning", "a Docker engine can run the tasks"
-    assert list(host_checks._old_kernel(["manager"])) == []
+    assert list(host_checks._process_tasks(["manager"])) == []
+
+
+def test_missing_libseccomp_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_checks.seccomp, "_LIBRARY", "libseccomp.so.none")
+    monkeypatch.setattr(host_checks, "_ENGINES", ())
+    host_checks.seccomp._load.cache_clear()
+    (finding,) = host_checks._process_tasks(["worker"])
+    assert finding.state == "problem"
+    assert "install libseccomp" in finding.fix
+
+
+@pytest.mark.parametrize(("encrypted", "label"), [(False, "hint"), (True, "problem")])
+def test_missing_esp_is_a_problem_only_if_a_network_needs_it(
+    host: Host, monkeypatch: pytest.MonkeyPatch, encrypted: bool, label: str
+) -> None:
+    lack = Finding("ESP", "no ESP", "problem", "modprobe esp4")
+    monkeypatch.setattr(host_checks, "host_findings", lambda *_: [lack])
+    swarm = make_swarm(networks=[types.Network(name="net", encrypted=encrypted)])
+    swarm.workers[0].capabilities.Clear()
+    monkeypatch.setattr("swarmnet.cli.doctor.swarm_health.read", lambda _: swarm)
+    host.manager().answers["GetHealth"] = [control.GetHealthResponse()]
+    assert host.swarmnet("doctor").out.split()[:2] == [label, "ESP"]
+    assert host.swarmnet("doctor", "--host-only").out.split()[:2] == ["problem", "ESP"]
+
+
+def test_doctor_on_a_worker_says_briefly_that_the_swarm_is_not_checked(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_checks, "host_findings", lambda *_: [])
+    host.worker()
+    assert host.swarmnet("doctor").out == "ok       swarm  not checked: this host is not a manager\n"
 
 
 def test_iptables_probes_wait_for_the_xtables_lock() -> None:
