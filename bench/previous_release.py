@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import subprocess
@@ -10,10 +11,17 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
+PREVIOUS: Final = "0.7.0"
 BASELINE: Final = "0.3.0"
-"""The release that benchmarks compare with."""
+"""The peer of figures without an absolute target. It stays fixed, so that small losses cannot add up."""
 MAX_SLOWDOWN: Final = 1.15
 _SYNC: Final = "sync --frozen --quiet --compile-bytecode --all-extras --python /usr/bin/python3"
+
+
+def add_beside(parser: argparse.ArgumentParser, default: str = PREVIOUS) -> None:
+    """Add `--beside`. Its default is the release to which the benchmark's targets refer."""
+    text = f"the release or commit to compare with, or empty for none (default: {default or 'none'})"
+    parser.add_argument("--beside", default=default, metavar="RELEASE", help=text)
 
 
 def commit_of(release: str) -> str:

@@ -53,7 +53,7 @@ from bench.availability.app import INTERVAL_S, STARTUP_S
 from bench.availability.events import EVENTS, IMAGE_LACKED, IMAGE_PRESENT
 from bench.availability.sick import DISKS, SICK_EVENTS, Figure
 from bench.availability.stage import POOLS, Request, count_failures, host_names
-from bench.previous_release import ROOT, install_release, is_compiled
+from bench.previous_release import ROOT, add_beside, install_release, is_compiled
 from bench.report import Report, Target, new_parser, parse, reporting
 
 Hosts = Literal["idle", "sick", "busy"]
@@ -240,7 +240,7 @@ def main() -> None:
     parser.add_argument("--managers", type=int, choices=(1, 3))
     parser.add_argument("--network", choices=("plain", "encrypted"))
     parser.add_argument("--hosts", choices=("idle", "busy"), help="only these; sick hosts count as idle")
-    parser.add_argument("--beside", default="0.5.0", metavar="RELEASE", help="the peer; empty for none")
+    add_beside(parser)
     parser.add_argument("--compare-all", action="store_true", help="run all events on the peer too")
     parser.add_argument("--labs", type=int, default=len(os.sched_getaffinity(0)), help="labs at once")
     arguments = parse(parser, managers=1, network="plain", beside="")

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.cluster.measure import CURRENT, run_in_lab
-from bench.previous_release import install_release
+from bench.previous_release import add_beside, install_release
 from bench.report import NO_PEER, Report, Target, new_parser, parse, reporting
 
 _CASES: Final = ("services", "tasks", "drain")
@@ -52,7 +52,7 @@ def compare(report: Report, case: str, beside: str, running: int) -> None:
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--case", choices=_CASES, action="append")
-    parser.add_argument("--beside", default="0.2.0", metavar="RELEASE", help="the peer; empty for none")
+    add_beside(parser, "0.2.0")
     parser.add_argument("--running", type=int, default=100, help="the number of services that have two tasks")
     arguments = parse(parser)
     with reporting("balancer", smoke=arguments.smoke) as report:

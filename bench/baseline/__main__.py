@@ -3,7 +3,7 @@
     python -m bench.baseline [--beside 0.3.0] [--rounds 3] [--only dns gossip policy datapath]
 
 This tree and the compiled release take turns, each running its own benchmark. A figure that has a peer counts
-as its ratio to that peer. A smoke run compares this tree's DNS with itself.
+as its ratio to that peer. Without a release, this tree is compared with itself.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from bench.previous_release import BASELINE, MAX_SLOWDOWN, ROOT, install_release
+from bench.previous_release import BASELINE, MAX_SLOWDOWN, ROOT, add_beside, install_release
 from bench.report import Target, new_parser, parse, reporting
 
 _COST: Final = Target(MAX_SLOWDOWN, of="ratio")
@@ -43,12 +43,12 @@ def measure(python: Path, tree: Path, name: str, *, smoke: bool) -> list[dict[st
 
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--beside", default=BASELINE, metavar="RELEASE")
+    add_beside(parser, BASELINE)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", choices=ROWS, nargs="+", default=ROWS)
-    options = parse(parser, rounds=1, only=["dns"])
+    options = parse(parser, rounds=1, only=["dns"], beside="")
     sides = [(Path(sys.executable), ROOT)] * 2
-    if not options.smoke:
+    if options.beside:
         python = install_release(options.beside, compiled=True).with_name("python")
         sides[1] = python, python.parents[2]
     with reporting("baseline", smoke=options.smoke) as report:
@@ -62,7 +62,7 @@ def main() -> None:
                     values[::2],
                     ROWS[name][2],
                     peer=values[1::2],
-                    peer_name=options.beside,
+                    peer_name=options.beside or "itself",
                     in_turns=True,
                 )
 

@@ -31,7 +31,7 @@ from bench.busy.new_connection import measure_new_connection
 from bench.busy.requests import measure_requests
 from bench.busy.scene import USUAL_TASKS, Plan
 from bench.busy.stalls import measure_stalls
-from bench.previous_release import install_release, is_compiled
+from bench.previous_release import add_beside, install_release, is_compiled
 from bench.report import new_parser, parse, reporting
 from tests.hitless.swarm import ExperimentError
 
@@ -53,7 +53,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=2, help="idle and busy phases for the ratios")
     parser.add_argument("--entries", type=int, default=Traffic().entries)
     parser.add_argument("--release", help="measure this release or commit instead")
-    parser.add_argument("--beside", default="0.7.0", metavar="RELEASE", help="for connection; empty for none")
+    add_beside(parser)
     options = parse(parser, rounds=1, entries=400, beside="")
     sizes = options.tasks or ([2] if options.smoke else [USUAL_TASKS, 10 * USUAL_TASKS])
     if not all(1 <= each <= _MAX_TASKS for each in sizes):

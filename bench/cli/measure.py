@@ -1,9 +1,9 @@
 """Benchmark of CLI start-up: the CPU time from process start to exit, one command at a time.
 
-    python -m bench.cli [--runs 30]
+    python -m bench.cli [--runs 30] [--beside 0.3.0]
 
-The list commands query a lab manager over its unix socket. Each command takes turns with that of release
-0.3.0, or with itself in a smoke run.
+The list commands query a lab manager over its unix socket. Each command takes turns with that of the
+release, or with itself if there is none.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from bench.previous_release import BASELINE, install_release
+from bench.previous_release import BASELINE, add_beside, install_release
 from bench.report import Target, new_parser, parse, reporting
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
@@ -44,8 +44,9 @@ def measure(*argv: str) -> float:
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--runs", type=int, default=30)
-    options = parse(parser, runs=1)
-    release = SWARMNET if options.smoke else str(install_release(BASELINE))
+    add_beside(parser, BASELINE)
+    options = parse(parser, runs=1, beside="")
+    release = str(install_release(options.beside)) if options.beside else SWARMNET
     if INSIDE not in os.environ:
         lab = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "1", "--"]
         rerun = [sys.executable, "-m", "bench.cli", *sys.argv[1:]]
@@ -58,4 +59,6 @@ def main() -> None:
         for case, argv, command, target in cases:
             turns = [(measure(*argv), measure(release, *command.split())) for _ in range(options.runs)]
             ours, theirs = zip(*turns, strict=True)
-            report.figure(case, "s", ours, target, peer=theirs, peer_name=BASELINE, in_turns=True)
+            report.figure(
+                case, "s", ours, target, peer=theirs, peer_name=options.beside or "itself", in_turns=True
+            )

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.cluster.run import NEW_SERVICE, STARTED
-from bench.previous_release import MAX_SLOWDOWN, install_release
+from bench.previous_release import MAX_SLOWDOWN, add_beside, install_release
 from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[2]
@@ -76,7 +76,7 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--kernel", choices=("host", "auto", "uml", "qemu"), action="append")
-    parser.add_argument("--beside", default="", metavar="COMMIT", help="compare with this release")
+    add_beside(parser, "")
     arguments = parse(parser, runs=1)
     releases = [CURRENT]
     if arguments.beside:

@@ -30,7 +30,7 @@ from bench.availability.stage import note
 from bench.docker.costs import Figure
 from bench.docker.hosts import LAB_NAME_FILE, remove_cgroups
 from bench.docker.sections import SECTIONS
-from bench.previous_release import ROOT, install_release, is_compiled
+from bench.previous_release import ROOT, add_beside, install_release, is_compiled
 from bench.report import Report, Target, new_parser, parse, reporting
 
 _CURRENT: Final = Path(sys.executable).parent
@@ -112,7 +112,7 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--only", choices=list(SECTIONS), action="append")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--beside", default="0.7.0", metavar="RELEASE", help="empty for only Docker")
+    add_beside(parser)
     arguments = parse(parser, rounds=1, beside="")
     if arguments.rounds < 1:
         parser.error("--rounds must be at least 1")

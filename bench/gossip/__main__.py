@@ -24,8 +24,8 @@ from typing import Final
 from bench.gossip.pieces import measure_pieces
 from bench.gossip.process import OURS, PEER, Answer, Fleet, update_bytes
 from bench.gossip.simulated import measure_simulated
-from bench.previous_release import BASELINE, MAX_SLOWDOWN
-from bench.report import NO_PEER, Report, Target, new_parser, reporting
+from bench.previous_release import BASELINE, MAX_SLOWDOWN, add_beside
+from bench.report import NO_PEER, Report, Target, new_parser, parse, reporting
 
 CASES: Final = ("update", "idle", "rate", "join", "kill", "rotation", "pieces", "sim")
 PER_NODES: Final = {"update", "idle", "rate"}
@@ -58,6 +58,7 @@ class Plan:
     quick: bool
     join_nodes: int = 100
     rotations: int = 5
+    beside: str = ""
 
 
 FULL: Final = Plan((50, 100, 200), frozenset(CASES), 15, 5, 6.0, 15.0, 20, 3, 5, 2, 30.0, quick=False)
@@ -183,10 +184,10 @@ def report_rate(report: Report, nodes: int, plan: Plan, ours: Results, peer: Res
     )
     for unit, key, target in (("s of CPU", "cpu_s", None), ("bytes", "bytes", Target(1.5, of="ratio"))):
         report_figure(report, case, unit, ours.values("rate", key), target, peer.values("rate", key))
-    if not report.smoke:
-        released = run_cases(report, BASELINE, nodes, replace(plan, cases=plan.cases - {"idle"}))
-        report_beside_baseline(
-            report, f"{case}: CPU", ours.values("rate", "cpu_s"), released.values("rate", "cpu_s")
+    if plan.beside:
+        released = run_cases(report, plan.beside, nodes, replace(plan, cases=plan.cases - {"idle"}))
+        report_beside(
+            report, plan, f"{case}: CPU", ours.values("rate", "cpu_s"), released.values("rate", "cpu_s")
         )
 
 
@@ -200,9 +201,9 @@ def measure_joins(report: Report, plan: Plan) -> None:
     )
     case = f"{plan.join_nodes} nodes join at once"
     report_figure(report, case, "s", _durations(ours, plan), None, _durations(peer, plan))
-    if not report.smoke:
-        released = joins(BASELINE, plan.join_nodes, plan.joins, plan)
-        report_beside_baseline(report, case, _durations(ours, plan), _durations(released, plan))
+    if plan.beside:
+        released = joins(plan.beside, plan.join_nodes, plan.joins, plan)
+        report_beside(report, plan, case, _durations(ours, plan), _durations(released, plan))
     if plan.quick:
         return
     ours, peer = (joins(side, MANY_NODES, 1, plan) for side in (OURS, PEER))
@@ -239,13 +240,13 @@ def measure_kills(report: Report, plan: Plan) -> None:
     )
     case = f"a node killed, known to all of {plan.join_nodes}"
     report_figure(report, case, "s", ours, Target(3.0, of="max"), peer)
-    if ours and not report.smoke:
-        report_beside_baseline(report, case, ours, kills(report, BASELINE, plan.kills, plan))
+    if ours and plan.beside:
+        report_beside(report, plan, case, ours, kills(report, plan.beside, plan.kills, plan))
 
 
-def report_beside_baseline(report: Report, case: str, ours: list[float], released: list[float]) -> None:
-    case = f"{case}, beside release {BASELINE}"
-    report.figure(case, "s", ours, Target(MAX_SLOWDOWN, of="ratio"), peer=released, peer_name=BASELINE)
+def report_beside(report: Report, plan: Plan, case: str, ours: list[float], released: list[float]) -> None:
+    case = f"{case}, beside release {plan.beside}"
+    report.figure(case, "s", ours, Target(MAX_SLOWDOWN, of="ratio"), peer=released, peer_name=plan.beside)
 
 
 def kills(report: Report, side: str, times: int, plan: Plan) -> list[float]:
@@ -276,12 +277,12 @@ def measure_rotations(report: Report, plan: Plan) -> None:
     # A rotation takes ten times longer when it saturates the nodes' shared core, so the median needs many.
     for _ in range(1 if plan.quick else ROTATION_FLEETS):
         results += rotations(report, OURS, plan)
-        if not plan.quick:
-            released += rotations(report, BASELINE, plan)
+        if plan.beside and not plan.quick:
+            released += rotations(report, plan.beside, plan)
     case = f"both scopes' keys rotated under updates, confirmed by all of {plan.join_nodes} nodes"
     report_figure(report, case, "s", _durations(results, plan))
     if results and released:
-        report_beside_baseline(report, case, _durations(results, plan), _durations(released, plan))
+        report_beside(report, plan, case, _durations(results, plan), _durations(released, plan))
     report_figure(
         report, f"{case}: messages lost", "messages", [each["lost"] for each in results], Target(0, of="max")
     )
@@ -309,10 +310,14 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="run only 50 nodes and a few rounds")
     parser.add_argument("--nodes", type=int, nargs="+")
     parser.add_argument("--only", choices=CASES, nargs="+")
-    options = parser.parse_args()
+    add_beside(parser, BASELINE)
+    options = parse(parser, beside="")
     plan = SMOKE if options.smoke else QUICK if options.quick else FULL
     plan = replace(
-        plan, nodes=tuple(options.nodes or plan.nodes), cases=frozenset(options.only or plan.cases)
+        plan,
+        nodes=tuple(options.nodes or plan.nodes),
+        cases=frozenset(options.only or plan.cases),
+        beside=options.beside,
     )
     with reporting("gossip", smoke=options.smoke) as report:
         measure(report, plan)

@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from bench.gossip.fleet import NETWORK, Managers
-from bench.previous_release import BASELINE, install_release
+from bench.previous_release import install_release
 
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.gossip.messages import delta_frames
@@ -29,7 +29,7 @@ Answer = dict[str, Any]
 
 
 def _command(side: str) -> list[str]:
-    if side != BASELINE:
+    if side in _COMMANDS:
         return _COMMANDS[side]
     python = install_release(side, compiled=True).with_name("python")
     tree = python.parents[2]
