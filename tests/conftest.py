@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from tests.durations import Durations
+from tests.support.durations import Durations
 
 from swarmnet.cli.lab import kernel
 from swarmnet.host.system import conntrack_size

@@ -6,8 +6,8 @@ import subprocess
 from pathlib import Path
 
 from tests.e2e import forensics
+from tests.support.waiting import eventually
 from tests.unit.image_layouts import file, packed
-from tests.waiting import eventually
 
 from swarmnet.lab import Lab
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 from typing import Final
 
 import pytest
-from tests import audit_guide
-from tests.parts import TESTS, Part, contains, file_of, without
-from tests.runner import run
+from tests.support import audit_guide
+from tests.support.parts import TESTS, Part, contains, file_of, without
+from tests.support.runner import run
 
 _PATIENT: Final = "--timeout 1800"
 """The limit for a test of `make test`, which must also pass on a machine that is ten times slower."""

@@ -23,7 +23,7 @@ from typing import Final
 from bench.availability.app import CRASH
 from bench.availability.stage import WORKERS, Stage, Window, note, wait_until
 from bench.busy.neighbours import Traffic
-from tests.registries import Storage, serving
+from tests.support.registries import Storage, serving
 from tests.unit.image_layouts import file, link, packed
 
 from swarmnet.api.v1 import types_pb2 as types

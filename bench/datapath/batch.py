@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 import structlog
-from tests.permissive import ignore
+from tests.support.permissive import ignore
 
 from swarmnet.core.limits import (
     ESP_ICV_BITS,

@@ -26,7 +26,7 @@ from typing import Final
 import structlog
 from bench.gossip.fleet import NETWORK, Managers
 from bench.gossip.pieces import FakePeer, LoopLag, current, join, new_node, table
-from tests.permissive import NoProbes, ignore, skip
+from tests.support.permissive import NoProbes, ignore, skip
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 
 import structlog
 from bench.report import Report, Target, new_parser, parse, reporting
-from tests.permissive import ignore
+from tests.support.permissive import ignore
 
 from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.core.network.dns.messages import AAAA, A, encode_name

@@ -24,7 +24,7 @@ from bench.availability.stage import note
 from bench.docker.hosts import LAB_NAME_FILE, MeteredHost
 from bench.docker.images import write_image
 from tests.engine.engine import Engine, host_of
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab import layouts
 from swarmnet.cli.lab.daemons import Daemon

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from tests.e2e.labs import Swarm
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.worker.network.overlay.namespaces import in_namespace_at

@@ -29,7 +29,7 @@ from urllib.error import HTTPError
 import grpc.aio
 from bench.report import Report, Target, new_parser, parse, reporting
 from tests.e2e.manager_process import Manager, await_rpc, eventually
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types

@@ -13,7 +13,7 @@ from typing import Final
 
 import grpc.aio
 import structlog
-from tests.permissive import ignore, keep_error
+from tests.support.permissive import ignore, keep_error
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import encryption_pb2 as encryption

@@ -17,7 +17,7 @@ from typing import Final
 
 from bench.loops.service import OneService
 from bench.report import Report, Target, new_parser, parse, reporting
-from tests.permissive import trusting_orchestrator
+from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types

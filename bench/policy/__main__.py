@@ -28,7 +28,7 @@ from bench.report import Report, Target, new_parser, parse, reporting
 from tests.e2e.labs import Swarm, address, run_dir, sandbox_namespace
 from tests.kernel.hosts import Lab
 from tests.kernel.policies import Task, deploy, make_policy, make_rules, state_of
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub

@@ -17,7 +17,7 @@ import grpc
 from bench.idle_worker.measure import cpu_s, daemon_pids
 from bench.report import Report, Target
 from tests.e2e.labs import Swarm, eventually, run_dir
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub

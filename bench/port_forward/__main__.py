@@ -18,10 +18,10 @@ from typing import Final
 
 import pytest
 from bench.report import Report, new_parser, parse, reporting
-from tests import registries
 from tests.applications import images
 from tests.e2e.labs import Swarm
-from tests.port_forwarding import forwarding, remote_operator
+from tests.support import registries
+from tests.support.port_forwarding import forwarding, remote_operator
 
 from swarmnet.cli.lab.daemons import Daemon
 from swarmnet.lab import Lab, running

@@ -15,7 +15,7 @@ import grpc.aio
 from bench.raft.load import MEMBERS
 from tests.e2e.manager_process import eventually
 from tests.kv.certificates import write_certificates
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 from swarmnet.api import etcd_pb2 as etcd
 from swarmnet.api.etcd_pb2_grpc import KVStub, MaintenanceStub

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from functools import partial
 
 import pytest
-from tests import registries
 from tests.applications.images import IMAGES, LAYERS, store
 from tests.e2e.labs import Swarm
+from tests.support import registries
 
 from swarmnet.lab import running
 

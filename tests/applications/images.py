@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from tests import registries
+from tests.support import registries
 from tests.unit.image_layouts import Layout
 
 LAYERS = Path(__file__).parents[2] / "out/applications"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.e2e.cli import run_cli
 from tests.e2e.labs import Swarm, run_dir
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 WITNESSED_POSTGRES = """
 exec 9>>/witness/lock

@@ -12,8 +12,8 @@ import pytest
 from tests.applications.images import ETCD_OPTIONS, PostgresClient
 from tests.applications.ledger import RECOVERY_S, WITNESSED_POSTGRES, Ledger, cli, witness_options
 from tests.e2e.labs import Swarm
-from tests.port_forwarding import forwarding
-from tests.waiting import eventually
+from tests.support.port_forwarding import forwarding
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.applications, pytest.mark.kernel, pytest.mark.timeout(900)]
 

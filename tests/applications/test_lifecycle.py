@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from tests.applications.ledger import RECOVERY_S, WITNESSED_POSTGRES, Ledger, cli
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.applications, pytest.mark.kernel, pytest.mark.timeout(2400)]
 

@@ -26,7 +26,7 @@ from tests.kernel.hosts import Lab, silent
 from tests.kernel.test_egress import egress_address, run
 from tests.kernel.test_egress_gate import FLUSH_ALL, listening
 from tests.kernel.test_egress_policy import FAR, Scene
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.abilities import Ability

@@ -14,8 +14,8 @@ import dns.message
 import dns.name
 from tests.attack.row import Shot
 from tests.attack.testbed import HOSTILE_SLOT, LEGIT, A, Testbed
-from tests.permissive import ignore
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import ignore
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.dns.names import View, Zone

@@ -9,7 +9,7 @@ import os
 import socket
 import struct
 
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.host.system.libc import libc
 

@@ -19,7 +19,7 @@ import grpc.aio
 from tests.chaos.commands import environment, run
 from tests.chaos.control import Controls
 from tests.chaos.network import LinkFault, Network
-from tests.faults import fill_disk, free_disk, move_to_own_disk
+from tests.support.faults import fill_disk, free_disk, move_to_own_disk
 
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1.local_pb2_grpc import LocalStub

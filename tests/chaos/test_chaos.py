@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.chaos.run import chaos
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 SECONDS: Final = 0.0
 """Only the minimum of two rounds is run."""

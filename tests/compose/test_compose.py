@@ -14,7 +14,7 @@ from typing import Final
 
 import pytest
 from tests.engine.engine import Engine, private_network
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.compose, pytest.mark.timeout(1500)]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from tests.drills.stage import TIMEOUT_S, Outcome, Stage, stage
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 Drill: TypeAlias = Callable[..., Outcome]
 _PASSPHRASE: Final = "correct horse battery staple\n"

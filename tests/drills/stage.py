@@ -18,7 +18,7 @@ from typing import Final
 
 from tests.e2e.cli import Result
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import Lab, running
 

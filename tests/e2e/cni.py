@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from tests.e2e.cli import run_cli
 from tests.e2e.labs import Swarm
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import Lab
 

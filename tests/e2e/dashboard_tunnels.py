@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.control_pb2 import ListKeysRequest, RotateKeysRequest
 from swarmnet.cli.commands.network.key import current_epoch

@@ -10,8 +10,8 @@ import json
 from pathlib import Path
 from typing import Final
 
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.lab import Lab
 

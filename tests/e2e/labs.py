@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.e2e.cli import Result, run_cli, shorten_retire_grace
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.demo.timeouts import outlast_timeouts
 from swarmnet.core.limits import BOOTSTRAP_PORT, HEARTBEAT_PERIOD_S

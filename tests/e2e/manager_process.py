@@ -14,9 +14,9 @@ from typing import TypeVar
 
 import grpc.aio
 from tests.e2e.forked import Forked, fork_manager
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import poll
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import poll
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.client.client import Identity

@@ -20,8 +20,8 @@ import grpc
 import grpc.aio
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
-from tests.permissive import trust_all
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import trust_all
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2, local_pb2, raft_pb2
 from swarmnet.core.limits import MANAGER_PORT, RAFT_PORT

@@ -19,8 +19,8 @@ from pathlib import Path
 import grpc.aio
 import structlog
 from tests.e2e.forked import Forked
+from tests.support.waiting import retry, until
 from tests.unit.raft_cluster import Manager
-from tests.waiting import retry, until
 
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.secret import SecretBytes

@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests import waiting
 from tests.e2e.cli import Result, run_cli
 from tests.e2e.forked import Forked, fork_manager
-from tests.timeouts import TIMEOUT_S
+from tests.support import waiting
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.cli.connection.daemons import Daemon, Kind

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from tests.e2e.store_hosts import STORE, Hosts
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 class Client:

@@ -15,8 +15,8 @@ from typing import Final
 
 from tests.kv.certificates import write_certificates
 from tests.kv.servers import command
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet import lab as labs
 from swarmnet.api.v1 import control_pb2, local_pb2

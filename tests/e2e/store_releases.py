@@ -13,7 +13,7 @@ from typing import Final
 
 from bench.previous_release import install_release
 from tests.e2e.store_hosts import HOSTS, STORE, Hosts, _reap
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet import lab as labs
 from swarmnet.cli.lab.daemons import Daemon

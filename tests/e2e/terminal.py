@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Self
 
 from tests.e2e.labs import SWARMNET
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 
 class Terminal:

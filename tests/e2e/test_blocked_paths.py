@@ -1,7 +1,7 @@
 """`status` names a port that the underlay blocks, and blames no firewall for a stopped worker."""
 
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -12,8 +12,8 @@ from typing import Final
 import pytest
 from tests.e2e.labs import Swarm, run_cli_on
 from tests.e2e.test_roles import daemon_state, inspected, is_manager, is_worker, leader, nodes
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.lab import Lab, running
 

@@ -9,7 +9,7 @@ from itertools import permutations
 
 import pytest
 from tests.e2e.labs import Swarm, address, run_cli_on, sandbox_namespace
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 from tests.e2e.store_hosts import STORE, Hosts, running
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 MANAGER: Final = ("-H", "unix:///run/lab/m1/run/manager.sock")
 EXCLUSIVE: Final = "daemon configurations are incompatible with swarm mode"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.e2e.cni import Box, configure, hide_result_cache
 from tests.e2e.store_hosts import running
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def test_containers_find_each_other_and_keep_their_addresses(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from tests.e2e.store_hosts import Hosts, running
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1 import control_pb2
 

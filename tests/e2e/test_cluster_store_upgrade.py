@@ -17,8 +17,8 @@ from tests.e2e.store_hosts import HOSTS
 from tests.e2e.store_releases import MixedHosts, running
 from tests.hitless.measure import Streams
 from tests.hitless.streams import Plan
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types

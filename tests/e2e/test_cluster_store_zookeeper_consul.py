@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.store_hosts import STORE, running
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 @pytest.mark.parametrize("kind", ["zk", "consul"])

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.e2e.cni import FOLDER, Box, attached, configure, plugin, prepare, sh, wait_until_released
 from tests.e2e.labs import Swarm, address, run_cli_on
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 @pytest.fixture(scope="module", autouse=True)

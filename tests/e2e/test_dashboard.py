@@ -21,7 +21,7 @@ from tests.e2e.cli import run_cli
 from tests.e2e.dashboard_server import served
 from tests.e2e.labs import SWARMNET, Swarm, run_dir
 from tests.e2e.swarm_secrets import PASSPHRASE, secrets_of_state, state_in
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.dashboard_swarm import snapshot
 
 from swarmnet.lab import running

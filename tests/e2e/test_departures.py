@@ -8,7 +8,7 @@ from threading import Event
 import pytest
 from tests.e2e.labs import Swarm
 from tests.e2e.test_lab_faults import WAIT_S
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.demo.wire import in_namespace
 from swarmnet.lab import running

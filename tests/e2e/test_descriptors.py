@@ -7,8 +7,8 @@ from pathlib import Path
 
 import grpc.aio
 from tests.e2e.manager_process import Manager, await_rpc, eventually, managers
-from tests.idle_connections import idle
-from tests.timeouts import TIMEOUT_S
+from tests.support.idle_connections import idle
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.api.v1.types_pb2 import Role

@@ -12,9 +12,9 @@ import pytest
 from aiohttp import ClientSession, UnixConnector
 from tests.e2e.labs import Swarm, run_dir
 from tests.e2e.manager_process import Manager, managers
+from tests.support.waiting import eventually
 from tests.tools.client import Docker, gateway
 from tests.tools.swarm import CLIENTS
-from tests.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 from tests.e2e.labs import PatientSwarm, address, run_cli_on, sandbox_namespace
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 from swarmnet.core.errors import OutcomeUnknown, Unavailable

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.labs import address, run_cli_on, sandbox_namespace
 from tests.e2e.test_encrypted_swarm import PatientSwarm
 from tests.kernel.traffic import MARKER, Traffic
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 from swarmnet.core.limits import ENCRYPTED_PORT_FIRST

@@ -19,8 +19,8 @@ from tests.e2e.dashboard_tunnels import check_tunnels_during_rotation
 from tests.e2e.forensics import found
 from tests.e2e.labs import Swarm, run_dir
 from tests.e2e.swarm_secrets import PASSPHRASE, state_in
-from tests.epoch_pair_keys import pair_keys_in
-from tests.waiting import eventually
+from tests.support.epoch_pair_keys import pair_keys_in
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys.pair_key import PairKey

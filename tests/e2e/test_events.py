@@ -9,7 +9,7 @@ from pathlib import Path
 
 import grpc.aio
 from tests.e2e.manager_process import Manager, await_rpc, eventually, managers
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -6,7 +6,7 @@ from typing import get_args
 import pytest
 from tests.e2e.labs import PatientSwarm, address
 from tests.e2e.test_lab_faults import arrived, latency_s, open_socket
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.instance import Layout
 from swarmnet.lab import running

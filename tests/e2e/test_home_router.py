@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.labs import run_cli_on
 from tests.e2e.test_encrypted_swarm import PatientSwarm
 from tests.e2e.test_encrypting import traffic_of
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 from swarmnet.worker.network.netlink.conntrack import delete_udp_flows

@@ -16,10 +16,10 @@ from tests.e2e.cli import run_cli
 from tests.e2e.labs import SWARMNET, Swarm
 from tests.e2e.manager_process import eventually as poll
 from tests.e2e.manager_process import managers
-from tests.registries import Storage, busybox, serving
-from tests.timeouts import TIMEOUT_S
+from tests.support.registries import Storage, busybox, serving
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 from tests.unit.image_layouts import packed
-from tests.waiting import eventually
 
 from swarmnet.api import v1
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc

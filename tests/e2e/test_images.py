@@ -14,9 +14,16 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.registries import Storage, address_in_shared_lab, busybox, digest_of, password_auth, serving
+from tests.support.registries import (
+    Storage,
+    address_in_shared_lab,
+    busybox,
+    digest_of,
+    password_auth,
+    serving,
+)
+from tests.support.waiting import eventually
 from tests.unit.image_layouts import file, packed
-from tests.waiting import eventually
 
 from swarmnet.worker.orchestrator.images.oci import this_architecture
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from tests.e2e.labs import SWARMNET
 from tests.e2e.terminal import Terminal
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from tests.e2e.test_lab_faults import WAIT_S
 from tests.e2e.test_lab_power import shell
-from tests.faults import state_disk
-from tests.waiting import eventually
+from tests.support.faults import state_disk
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.runner import SETUP_FAILED, LabConfig
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument

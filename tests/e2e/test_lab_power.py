@@ -5,11 +5,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests import faults
 from tests.e2e.labs import Swarm, sandbox_namespace
 from tests.e2e.test_lab_faults import PORT, WAIT_S, command, cut_paths, latency_s, open_socket
 from tests.engine import engine as engines
-from tests.waiting import eventually
+from tests.support import faults
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.demo.wire import in_namespace
 from swarmnet.core.errors import SwarmnetError

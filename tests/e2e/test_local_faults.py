@@ -3,7 +3,7 @@
 import pytest
 from tests.e2e.labs import Swarm, run_cli_on
 from tests.e2e.test_encrypted_swarm import pinger
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -14,8 +14,8 @@ from textwrap import dedent
 
 import pytest
 from tests.e2e.labs import PatientSwarm
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

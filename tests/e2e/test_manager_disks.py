@@ -2,7 +2,7 @@
 
 import shlex
 
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

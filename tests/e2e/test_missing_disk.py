@@ -1,7 +1,7 @@
 """A database whose disk is not mounted after a reboot."""
 
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -2,7 +2,7 @@
 
 import pytest
 from tests.e2e.labs import Swarm, run_cli_on, sandbox_namespace
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

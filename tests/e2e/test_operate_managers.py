@@ -19,7 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.e2e.cli import shorten_retire_grace
 from tests.e2e.sites import Host, Site, eventually, new_site
 from tests.e2e.swarm_secrets import secrets_of_manager, secrets_of_state, state_of
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.searched import words_in
 
 from swarmnet.core.errors import SwarmnetError

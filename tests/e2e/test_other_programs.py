@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from tests.e2e.labs import Swarm
 from tests.e2e.web_paths import failed_paths, serve, wait_for_all_paths
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.profiles import PROFILES
 from swarmnet.lab import running

@@ -11,8 +11,8 @@ import pytest
 from tests.e2e.cli import run_cli
 from tests.e2e.labs import SWARMNET, Swarm, run_dir
 from tests.e2e.terminal import Terminal
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1.control_pb2 import ListTasksRequest
 from swarmnet.client.blocking import BlockingClient

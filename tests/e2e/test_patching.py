@@ -14,7 +14,7 @@ import pytest
 from tests.applications.images import ETCD_OPTIONS, write_layout
 from tests.applications.ledger import RECOVERY_S, cli
 from tests.e2e.labs import Swarm
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

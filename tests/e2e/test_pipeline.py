@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.manager_process import Manager, eventually, managers
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.client import Client

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import yaml
 from tests.e2e.labs import Swarm
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

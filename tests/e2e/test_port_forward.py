@@ -9,8 +9,8 @@ from subprocess import PIPE
 
 import pytest
 from tests.e2e.labs import SWARMNET, PatientSwarm, address
-from tests.port_forwarding import forwarding, remote_operator
-from tests.waiting import eventually
+from tests.support.port_forwarding import forwarding, remote_operator
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.daemons import Daemon
 

@@ -13,7 +13,7 @@ from tests.e2e.test_encrypted_swarm import PatientSwarm
 from tests.e2e.test_encrypting import open_in, traffic_of
 from tests.e2e.test_home_router import PUBLIC, create_web, restart
 from tests.kernel.traffic import MARKER
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1.local_pb2 import GetInfoRequest
 from swarmnet.cli.connection.daemons import find_daemon

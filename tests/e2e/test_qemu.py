@@ -7,7 +7,7 @@ import sys
 
 from tests.e2e.labs import SWARMNET
 from tests.e2e.terminal import Terminal
-from tests.timeouts import NEVER_S
+from tests.support.timeouts import NEVER_S
 
 IN_QEMU = ("lab", "kernel", "--kernel=qemu", "--", "sh", "-c")
 SERVER = """

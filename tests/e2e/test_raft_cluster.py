@@ -11,9 +11,9 @@ from itertools import count
 from pathlib import Path
 
 from tests.e2e.raft_process import RaftProcess
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.raft_cluster import CLUSTER, Cluster
-from tests.waiting import until
 
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.raft.node import Tuning

@@ -11,8 +11,8 @@ from pathlib import Path
 from tests.e2e.raft_process import RaftProcess
 from tests.e2e.small_disk import SmallDisk, small_disk
 from tests.e2e.test_raft_cluster import Swarm, swarm
+from tests.support.waiting import retry
 from tests.unit.raft_cluster import name_of
-from tests.waiting import retry
 
 DISK_MIB = 80
 WORD_BYTES = 8_000

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-from tests.permissive import admit_all, ignore, trust_all
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import admit_all, ignore, trust_all
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import retry, until
 from tests.unit.raft_cluster import Lines, Manager, certificate, cluster, name_of
 from tests.unit.raft_peer import Peer
-from tests.waiting import retry, until
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
 from swarmnet.core.errors import (

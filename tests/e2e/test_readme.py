@@ -7,9 +7,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests import registries
 from tests.e2e.cli import shorten_retire_grace
 from tests.e2e.labs import run_dir
+from tests.support import registries
 
 from swarmnet.lab import Lab, running
 

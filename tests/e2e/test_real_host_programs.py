@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.host_programs import REPOSITORY, HostPrograms
 from tests.e2e.labs import Swarm
 from tests.e2e.web_paths import failed_fetches, failed_paths, serve, wait_for_all_paths
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.core.limits import BOOTSTRAP_PORT
 from swarmnet.lab import running

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tests.e2e.labs import Swarm, address, run_cli_on, sandbox_namespace
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 from swarmnet.lab import running

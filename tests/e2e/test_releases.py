@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.registries import Storage, busybox, serving
+from tests.support.registries import Storage, busybox, serving
+from tests.support.waiting import eventually
 from tests.unit.image_layouts import Layout, file, packed
-from tests.waiting import eventually
 
 from swarmnet.lab import Lab, running
 

@@ -16,7 +16,7 @@ from uuid import uuid4
 
 import pytest
 from tests.e2e.labs import Swarm, address, sandbox_namespace
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.demo.wire import in_namespace
 

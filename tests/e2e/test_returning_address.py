@@ -1,7 +1,7 @@
 """A fixed address whose node loses the managers and returns, as clients on both nodes see it."""
 
 from tests.e2e.labs import Swarm
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -12,7 +12,7 @@ from tests.e2e.sites import Host, Site, eventually
 from tests.e2e.test_certificates import ALLOWED, REFUSED, ROOT
 from tests.e2e.test_copied_managers import copy, created, networks
 from tests.e2e.test_operate_managers import site, start_swarm, status
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 __all__ = ["site"]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.instance import Kind
 from swarmnet.lab import Lab, running

@@ -7,9 +7,9 @@ from functools import partial
 from pathlib import Path
 
 from tests.e2e.labs import Swarm
-from tests.registries import Storage, busybox, serving
+from tests.support.registries import Storage, busybox, serving
+from tests.support.waiting import eventually
 from tests.unit.image_layouts import packed
-from tests.waiting import eventually
 
 
 def test_run_pulls_and_then_falls_back_to_its_copy(swarm: Swarm, tmp_path: Path) -> None:

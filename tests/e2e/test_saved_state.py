@@ -13,7 +13,7 @@ import pytest
 from tests.e2e import derive_esp_keys
 from tests.e2e.cni import sh
 from tests.e2e.labs import Swarm, run_cli_on
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

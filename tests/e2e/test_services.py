@@ -15,7 +15,7 @@ from tests.e2e import forensics
 from tests.e2e.forensics import found
 from tests.e2e.labs import SWARMNET, Swarm, run_dir
 from tests.e2e.terminal import Terminal
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def inspected(swarm: Swarm, service: str) -> Any:

@@ -4,7 +4,7 @@ import pytest
 from tests.e2e.labs import address, sandbox_namespace
 from tests.e2e.test_encrypted_swarm import PatientSwarm
 from tests.e2e.test_rotation import key, ready, task_nodes
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 from swarmnet.lab import running

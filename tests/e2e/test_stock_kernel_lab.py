@@ -4,7 +4,7 @@ import re
 
 import pytest
 from tests.e2e.labs import PatientSwarm, address
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 from tests.e2e.store_hosts import STORE, Hosts, running
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.core.errors import NotAManager

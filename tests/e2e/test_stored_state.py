@@ -24,7 +24,7 @@ from tests.e2e.labs import PatientSwarm, run_cli_on
 from tests.e2e.swarm_secrets import from_stdin
 from tests.e2e.test_saved_state import epoch
 from tests.suites import TARGETS
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1.dispatcher_pb2 import Assignment
 from swarmnet.cli.lab.daemons import Daemon

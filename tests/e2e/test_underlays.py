@@ -9,9 +9,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests import registries
 from tests.e2e.labs import Swarm, address, run_cli_on
-from tests.waiting import eventually
+from tests.support import registries
+from tests.support.waiting import eventually
 
 from swarmnet.host.registry import settings
 from swarmnet.lab import running

@@ -7,8 +7,8 @@ from textwrap import dedent
 import pytest
 from tests.e2e.host_programs import REPOSITORY, HostPrograms
 from tests.e2e.labs import PatientSwarm, address, run_cli_on
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab import init_requests, profiles
 from swarmnet.lab import running

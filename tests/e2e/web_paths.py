@@ -8,7 +8,7 @@ from subprocess import CompletedProcess
 from typing import Any, Final
 
 from tests.e2e.labs import Swarm, address
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 _FETCH: Final = """
 fetched() { error=$(timeout 20 busybox wget -q -O /dev/null "$@" 2>&1); }

@@ -11,7 +11,7 @@ from tests.e2e import store_hosts
 from tests.e2e.store_clients import Client
 from tests.engine import engine as engines
 from tests.engine.engine import IMAGE, Engine
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 HOST: Final = "h3"
 _SUBNETS: Final = "--subnet 10.7.0.0/24 --ip-range 10.7.0.128/25 --ipv6 --subnet fd00:7::/64"

@@ -12,7 +12,7 @@ from tests.e2e.store_clients import store_outage
 from tests.e2e.store_hosts import STORE
 from tests.engine.engine import IMAGE
 from tests.engine.store_host import HOST, DockerHost, running
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1 import control_pb2
 

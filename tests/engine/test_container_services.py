@@ -15,9 +15,9 @@ from tests.e2e.terminal import Terminal
 from tests.engine import engine as engines
 from tests.engine import registry
 from tests.engine.engine import IMAGE, Engine
-from tests.port_forwarding import forwarding
+from tests.support.port_forwarding import forwarding
+from tests.support.waiting import eventually
 from tests.tools.client import gateway
-from tests.waiting import eventually
 
 from swarmnet.core.orchestrator.registries import registry_of
 from swarmnet.lab import running

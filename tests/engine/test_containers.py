@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from tests.engine import registry
 from tests.engine.engine import IMAGE, Engine, private_network, running
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import until_notified
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until_notified
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.e2e.labs import Swarm
 from tests.engine import engine as engines
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

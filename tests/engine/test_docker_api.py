@@ -13,7 +13,7 @@ import pytest
 from aiohttp import ClientSession, UnixConnector
 from tests.e2e.manager_process import managers
 from tests.engine.engine import IMAGE, Engine, private_network, running
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.tools.client import Docker, gateway
 
 _LARGE: Final = os.urandom(1 << 20)

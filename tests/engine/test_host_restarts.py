@@ -4,7 +4,7 @@ import pytest
 from tests.e2e.labs import Swarm
 from tests.engine import engine as engines
 from tests.engine.engine import IMAGE
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

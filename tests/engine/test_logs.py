@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.engine.test_containers import NAME, TASK, Bench, bench, engine, namespace
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

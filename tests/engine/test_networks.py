@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.labs import Swarm
 from tests.engine import engine as engines
 from tests.engine.engine import IMAGE, Engine
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -12,7 +12,7 @@ from bench.previous_release import install_release
 from tests.e2e.labs import Swarm, run_cli_on
 from tests.engine import engine as engines
 from tests.engine.engine import IMAGE
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.daemons import Daemon
 from swarmnet.lab import running

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.engine.store_host import running
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def test_container_has_names_a_fixed_address_and_a_port_also_after_a_restart(

@@ -18,8 +18,8 @@ from tests.e2e import store_hosts
 from tests.e2e.store_hosts import Hosts
 from tests.engine import engine as engines
 from tests.engine.engine import IMAGE, Engine
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 _GUIDE: Final = (Path(__file__).parents[2] / "docs/store-migration.md").read_text()
 _MIGRATE, _PREPARE, _MOVE, _FIXED, _OTHERS = map(dedent, re.findall(r"(?m)(?:^ {7}.*\n)+", _GUIDE))

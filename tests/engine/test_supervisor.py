@@ -7,10 +7,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from tests.engine.engine import IMAGE
 from tests.engine.test_containers import engine
-from tests.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.waiting import until, until_notified
 from tests.unit.worker.orchestrator.process.test_executor import TASK, health, namespace
 from tests.unit.worker.orchestrator.process.test_sick_disks import disk, frozen
-from tests.waiting import until, until_notified
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

@@ -27,7 +27,7 @@ from tests.explore.model.slots import (
 from tests.explore.model.state import Endpoint, Model, Network, Placement, Setup
 from tests.explore.plan import CHECK, Plan
 from tests.explore.shrink import shrink
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 def steps_of(*lines, managers=1):

@@ -15,8 +15,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.fuzz.rounds import rounds
-from tests.permissive import reject_voucher
 from tests.sim.cluster import MANAGERS_KEY, NETWORK, Cluster, scope_epochs, shared_cipher, signed
+from tests.support.permissive import reject_voucher
 
 from swarmnet.api.v1 import gossip_pb2 as pb
 from swarmnet.core.network.endpoints import Endpoint, public_key, verify

@@ -13,7 +13,7 @@ import grpc.aio
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners, said
 
 from swarmnet.api.v1 import control_pb2 as control

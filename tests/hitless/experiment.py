@@ -25,7 +25,7 @@ from tests.hitless.nemesis import Nemesis
 from tests.hitless.rotations import Rotations, all_stable
 from tests.hitless.swarm import ExperimentError, Swarm, eventually
 from tests.hitless.workload import NETWORKS, Workload
-from tests.underlay import Sniffer
+from tests.support.underlay import Sniffer
 
 from swarmnet.cli.lab.demo.wire import Counts
 from swarmnet.core.limits import MAX_LIVE_EPOCHS

@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.e2e import labs
 from tests.hitless.swarm import ExperimentError, eventually
-from tests.registries import Storage, busybox, serving
+from tests.support.registries import Storage, busybox, serving
 from tests.unit.image_layouts import Layout, file, packed
 
 from swarmnet.lab import Lab

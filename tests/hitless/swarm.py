@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from google.protobuf.duration_pb2 import Duration
-from tests import waiting
+from tests.support import waiting
 
 from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.core.errors import OutcomeUnknown

@@ -17,7 +17,7 @@ from ipaddress import IPv4Address, ip_address
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.datapath_cases import remote
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp

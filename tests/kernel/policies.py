@@ -11,7 +11,7 @@ from ipaddress import IPv6Network, ip_address
 from typing import Final
 
 from tests.kernel.hosts import NETWORK, Host, desired
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.ids import NO_SERVICE

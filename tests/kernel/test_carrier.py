@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 from tests.kernel.hosts import Lab, task_id
 from tests.kernel.test_egress import with_egress
 from tests.kernel.test_neighbour_quota import with_ipv6
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS

@@ -15,7 +15,7 @@ from tests.kernel.test_published_ports import (
     serving,
     time_wait_timeouts,
 )
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.faults.conditions import kind_name

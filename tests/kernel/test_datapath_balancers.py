@@ -16,8 +16,8 @@ from threading import Event
 from typing import TypeVar
 
 import pytest
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.core.abilities import Ability
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT

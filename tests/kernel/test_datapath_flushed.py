@@ -8,7 +8,7 @@ import threading
 
 import pytest
 from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, task_id, task_ip
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM

@@ -29,8 +29,8 @@ from tests.kernel.hosts import (
     udp_ports,
     vxlan_datagram,
 )
+from tests.support.waiting import eventually
 from tests.unit.datapath_cases import remote
-from tests.waiting import eventually
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.desired import Desired

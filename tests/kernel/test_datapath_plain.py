@@ -29,7 +29,7 @@ from tests.kernel.hosts import (
     udp_ports,
     vxlan_datagram,
 )
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import VirtualIp
 from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name

@@ -21,7 +21,7 @@ from tests.kernel.hosts import (
     task_id,
     task_ip,
 )
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.keys.epochs import Epoch

@@ -25,7 +25,7 @@ from tests.kernel.hosts import (
 )
 from tests.kernel.test_foreign import BACK, FRONT, Box
 from tests.kernel.test_published_ports import publishing
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name

@@ -13,7 +13,7 @@ import pytest
 from tests.kernel.hosts import PLAIN_PORT, TASK_PORT, Host, Lab, silent, task_id
 from tests.kernel.test_egress import run
 from tests.kernel.test_published_ports import add_ipv6, publishing, reached_from, serving
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import MANAGER_PORT
 from swarmnet.core.network.datapath.balancing import HostPort

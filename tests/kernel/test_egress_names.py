@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from structlog.testing import capture_logs
 from tests.kernel.hosts import silent
 from tests.kernel.test_egress_policy import FAR, FAR_V6, NODE, Scene, scene
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.flows_pb2 import VERDICT_ALLOWED, VERDICT_WOULD_DENY, FlowsQuestion
 from swarmnet.core.network.rules.policy import Mode

@@ -21,8 +21,8 @@ from tests.kernel.hosts import Lab, silent, task_id
 from tests.kernel.test_egress import run
 from tests.kernel.test_egress_gate import FLUSH_ALL, listening
 from tests.kernel.test_published_ports import add_ipv6, publishing, reached_from, serving
-from tests.permissive import ignore
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import ignore
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.test_resolver import respond
 
 from swarmnet.api.v1.flows_pb2 import VERDICT_ALLOWED, VERDICT_DENIED, VERDICT_WOULD_DENY, FlowsQuestion

@@ -34,7 +34,7 @@ from tests.kernel.hosts import (
 from tests.kernel.test_datapath_paths import connected, run
 from tests.kernel.test_datapath_probes import ALL_ENCRYPTED, counts, probe
 from tests.kernel.test_published_ports import publishing
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4
 from swarmnet.core.limits import ESP_IN_UDP_PORT, FALLBACK_SOURCE_PORT

@@ -26,7 +26,7 @@ from tests.kernel.hosts import (
     task_ip,
     vxlan_datagram,
 )
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.attacks import count_drops
 from swarmnet.core.network.datapath.balancing import HostPort

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import pytest
 from tests.kernel.hosts import TASK_PORT, Lab, desired, exchange
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import DesiredSandbox, ForeignNamespace, LocalEndpoint

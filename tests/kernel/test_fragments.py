@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from tests.kernel.hosts import TASK_PORT, Host, Lab, task_id
 from tests.kernel.test_published_ports import publishing
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import checksum
 from swarmnet.core.network.datapath.egress import EGRESS

@@ -12,7 +12,7 @@ from tests.kernel.test_egress import egress_address, with_egress
 from tests.kernel.test_firewall import run
 from tests.kernel.test_neighbour_quota import send_to_unassigned, with_large_subnet
 from tests.kernel.test_published_ports import add_ipv6, publishing
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired

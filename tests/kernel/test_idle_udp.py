@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from tests.kernel.hosts import TASK_PORT, Host, desired, task_id, task_ip
 from tests.kernel.test_published_ports import add_ipv6, hosts, publishing, task_ipv6
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.datapath.desired import Desired

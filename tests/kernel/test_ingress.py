@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, silent, task_id, task_ip
 from tests.kernel.test_published_ports import SUBNET_V6, add_ipv6
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, RetiredBackend
 from swarmnet.core.network.datapath.desired import Desired, network_name

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from tests.attack.packets import ICMPV6, ethernet, ip_packet, raw_mac
 from tests.attack.packets import IPV6 as IPV6_FRAME
 from tests.kernel.hosts import TASK_PORT, Host, Lab, desired, exchange, task_id, task_ip
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox, ForeignNamespace
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6

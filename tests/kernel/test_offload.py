@@ -31,8 +31,8 @@ from tests.kernel.hosts import (
     task_ip,
     vxlan_datagram,
 )
+from tests.support.waiting import eventually
 from tests.vm.advance import advance_sas
-from tests.waiting import eventually
 
 from swarmnet.cli.doctor import offload as doctor
 from swarmnet.core.network.datapath.xfrm import DECRYPTED_MARK, Sa

@@ -13,7 +13,7 @@ from tests.kernel.hosts import NETWORK, Lab, silent
 from tests.kernel.policies import Task, deploy, make_policy, state_of
 from tests.kernel.test_egress_policy import FAR, FAR_V6, NODE, Scene
 from tests.kernel.test_policy import flows
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.flows_pb2 import VERDICT_DENIED, VERDICT_WOULD_DENY
 from swarmnet.core.network.datapath.balancing import HostPort, VirtualIp

@@ -15,8 +15,8 @@ from tests.kernel.hosts import silent, task_id, task_ip
 from tests.kernel.test_egress import run
 from tests.kernel.test_egress_gate import listening
 from tests.kernel.test_published_ports import add_ipv6, publishing, task_ipv6
-from tests.permissive import ignore
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import ignore
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.test_resolver import outcome_of, respond
 
 from swarmnet.api.v1 import types_pb2 as types

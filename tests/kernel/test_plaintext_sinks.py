@@ -17,7 +17,7 @@ from tests.kernel.hosts import (
     task_id,
     task_ip,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.core.network.paths import probe
 

@@ -23,7 +23,7 @@ from tests.kernel.test_published_ports import (
     serving,
     udp_round_trip,
 )
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT, FALLBACK_SOURCE_PORT
 from swarmnet.core.network.datapath.balancing import HostPort

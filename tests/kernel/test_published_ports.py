@@ -28,7 +28,7 @@ from tests.kernel.hosts import (
     task_ip,
     udp_ports,
 )
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort

@@ -19,10 +19,10 @@ import dns.query
 import pytest
 from dns.rcode import NXDOMAIN
 from tests.kernel.hosts import Lab
-from tests.permissive import ignore
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import ignore
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 from tests.unit.worker.network.dns.test_resolver import outcome_of, respond
-from tests.waiting import eventually
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import Balancer

@@ -24,7 +24,7 @@ from tests.kernel.test_datapath_balancers import (
     udp_reaches,
     version,
 )
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import RetiredBackend, VirtualIp

@@ -14,7 +14,7 @@ from tests.kernel.policies import Task, deploy
 from tests.kernel.test_egress import egress_address
 from tests.kernel.test_egress_gate import listening
 from tests.kernel.test_egress_policy import FAR, Scene
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.abilities import Ability
 from swarmnet.host.system import bpf

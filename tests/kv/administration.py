@@ -15,8 +15,8 @@ from kazoo.client import KazooClient
 from kazoo.security import make_acl, make_digest_acl
 from tests.kv.consul_stand_in import application
 from tests.kv.servers import HAS_REAL_CONSUL, configured, running
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import retry
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import retry
 
 USER: Final = "swarmnet"
 OLD, NEW = "0ddba11e-0000-4000-8000-000000000001", "0ddba11e-0000-4000-8000-000000000002"

@@ -7,8 +7,8 @@ import secrets
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import until_notified
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until_notified
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher

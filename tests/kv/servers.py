@@ -20,8 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
 
 HOST: Final = "127.0.0.1"
 KINDS: Final = ("etcd", "zk", "consul")

@@ -15,8 +15,8 @@ from tests.kv.administration import MINIMAL, NEW, OLD, USER, Guard, ask_etcd, gu
 from tests.kv.certificates import Authority
 from tests.kv.host import Host, create
 from tests.kv.servers import HOST, KINDS, configured, running
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import retry, until
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import retry, until
 
 from swarmnet.core.errors import Unavailable
 from swarmnet.worker.network.kvstore.stores import connection

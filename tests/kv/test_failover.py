@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from tests.kv.administration import assert_consul_lost_an_agent, deregister_from_consul, is_leader
 from tests.kv.servers import HAS_REAL_CONSUL, KINDS, Server, pause, started, three
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import retry
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import retry
 
 from swarmnet.core.errors import SwarmnetError, Unavailable
 from swarmnet.worker.network.kvstore.stores import connection

@@ -15,8 +15,8 @@ from tests.kv.administration import ask_etcd, delete_tree
 from tests.kv.certificates import write_certificates
 from tests.kv.host import Host, create
 from tests.kv.servers import HOST, KINDS, pause, running, started
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.errors import (
     FailedPrecondition,

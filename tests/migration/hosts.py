@@ -13,7 +13,7 @@ from typing import Final
 
 from tests.engine.engine import Engine, host_of
 from tests.migration import image
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.outside import has_own_kernel
 from swarmnet.lab import Lab, running

@@ -13,8 +13,8 @@ import pytest
 from tests.migration import image
 from tests.migration.hosts import DATABASE_HOSTS, MANAGER, NAMES, PORTS, Hosts, docker_swarm
 from tests.migration.traffic import Client, Tap
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.kernel, pytest.mark.migration, pytest.mark.timeout(3600)]
 

@@ -13,7 +13,7 @@ from threading import Event, Thread
 from typing import Final, NamedTuple
 
 from tests.migration.hosts import NAMES, NOTE, PORTS, Hosts
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.host.system import libc
 

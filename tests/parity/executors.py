@@ -15,8 +15,8 @@ from tests.engine.engine import Engine
 from tests.parity import images
 from tests.parity.facts import Facts, parse
 from tests.parity.services import BLOBS, STOP, Service
-from tests.timeouts import NEVER_S, TIMEOUT_S
-from tests.waiting import until_notified
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.waiting import until_notified
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

@@ -17,7 +17,7 @@ from tests.engine.engine import Engine, private_network, running
 from tests.parity import services
 from tests.parity.differences import INTENDED, unexplained
 from tests.parity.executors import both
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 COUNT: Final = int(os.environ.get("SERVICES", "20"))
 FIRST: Final = int(os.environ.get("SEED") or 0)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.previous_release import install_release
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.instance import HOSTS
 from swarmnet.lab import Lab

@@ -21,7 +21,7 @@ from typing import Final
 from bench.previous_release import install_release
 from tests.e2e.store_releases import MixedHosts, running
 from tests.kv.host import is_leased
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.cli.lab.kernel import has_esp

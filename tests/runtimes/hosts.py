@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tests.e2e.cni import FOLDER, hide_result_cache, sh
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import Lab
 

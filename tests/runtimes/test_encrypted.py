@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from tests.e2e.cni import Box, configure, hide_result_cache, sh
 from tests.e2e.labs import Swarm
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.core.network.leases import RETAIN_S
 from swarmnet.lab import running

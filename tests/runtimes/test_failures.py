@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from tests.e2e.cni import Box, attached, plugin, prepare, sh, wait_until_released
 from tests.e2e.labs import Swarm, address, run_cli_on
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

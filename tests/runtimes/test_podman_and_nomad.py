@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.cni import attached, configure
 from tests.e2e.labs import Swarm
 from tests.runtimes.hosts import HOSTS, Nomad, Podman
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import running
 

@@ -12,7 +12,7 @@ from tests.e2e.cni import Box, configure, hide_result_cache, sh
 from tests.e2e.store_clients import Client, store_outage
 from tests.e2e.store_hosts import STORE, Hosts, running
 from tests.runtimes.hosts import Podman
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.runtimes
 _SUBNETS = "--subnet 10.7.0.0/24 --ip-range 10.7.0.128/25 --ipv6 --subnet fd00:7::/64"

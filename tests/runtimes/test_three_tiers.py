@@ -25,7 +25,7 @@ from tests.e2e.cni import FOLDER, attached, sh
 from tests.e2e.labs import Swarm
 from tests.engine import engine as docker
 from tests.runtimes.hosts import HOSTS, Nomad, Podman
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.lab import Lab, running
 

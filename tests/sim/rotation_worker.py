@@ -10,9 +10,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from tests.epoch_pair_keys import pair_keys_in
-from tests.permissive import NoProbes, ignore, reject_voucher, skip
 from tests.sim.fake_kernel import FakeKernel
+from tests.support.epoch_pair_keys import pair_keys_in
+from tests.support.permissive import NoProbes, ignore, reject_voucher, skip
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

@@ -12,8 +12,8 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
-from tests.permissive import reject_voucher
 from tests.sim.cluster import NETWORK, Cluster, scope_epochs, signed
+from tests.support.permissive import reject_voucher
 
 from swarmnet.api.v1 import gossip_pb2 as pb
 from swarmnet.core.network.endpoints import Endpoint

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from tests.permissive import reject_voucher
 from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_epochs, signed
+from tests.support.permissive import reject_voucher
 
 from swarmnet.core.network.gossip import messages, signatures
 from swarmnet.core.network.gossip.limits import MAX_OWN_DELTAS, MAX_REPAIR_VERIFICATIONS

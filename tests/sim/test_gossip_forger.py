@@ -11,8 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 from cryptography.exceptions import InvalidTag
-from tests.permissive import reject_voucher
 from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_epochs, voucher
+from tests.support.permissive import reject_voucher
 
 from swarmnet.core.network.endpoints import verify_claim
 from swarmnet.core.network.gossip import messages, signatures

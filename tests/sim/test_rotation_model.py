@@ -10,8 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.permissive import UnsavedEpochs
 from tests.sim.rotation_model import MODEL
+from tests.support.permissive import UnsavedEpochs
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.network.keys import rotation

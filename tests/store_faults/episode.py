@@ -19,7 +19,7 @@ from tests.store_faults.model import CONTAINERS, HOSTS, IP_RANGE, MEMBERS, PROCE
 from tests.store_faults.plan import FAULTS
 from tests.store_faults.probes import Probes, serve_no_names
 from tests.store_faults.store import Store
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.errors import SwarmnetError

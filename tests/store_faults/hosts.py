@@ -19,8 +19,8 @@ from tests.engine.engine import IMAGE, Engine, host_of, tools
 from tests.store_faults.judge import Endpoint
 from tests.store_faults.model import HOSTS, LIVE_RESTORE, PROCESS, PROCESS_HOST, SUBNET, Service, State
 from tests.store_faults.store import Store
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.cli.connection.endpoint import Endpoint as Socket

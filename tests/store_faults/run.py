@@ -26,7 +26,7 @@ from tests.store_faults import plan
 from tests.store_faults.episode import Broken, Episode
 from tests.store_faults.model import HOSTS, MEMBERS, Step
 from tests.store_faults.probes import clock
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.lab import Lab
 

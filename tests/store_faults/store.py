@@ -16,8 +16,8 @@ from tests.kv import servers
 from tests.kv.certificates import write_certificates
 from tests.store_faults.model import MEMBERS
 from tests.store_faults.probes import Probes
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import eventually
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import eventually
 
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.network.kvstore.records import ROOT

@@ -6,7 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.tools.swarm import RULE, published, serve
 from tests.unit.control_api import make_swarm
 from tests.unit.docker_gateway import serving

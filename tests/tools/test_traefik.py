@@ -10,8 +10,8 @@ from typing import Any
 from urllib.error import URLError
 from urllib.request import urlopen
 
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
 from tests.tools.swarm import published, serve
 from tests.unit.control_api import make_swarm
 from tests.unit.local_raft import put

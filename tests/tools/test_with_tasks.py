@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 from tests.e2e.labs import Swarm, run_dir
+from tests.support.waiting import eventually
 from tests.tools.client import gateway
 from tests.tools.test_programs import play, run
-from tests.waiting import eventually
 
 from swarmnet.cli.lab import kernel
 from swarmnet.lab import running

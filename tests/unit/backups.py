@@ -7,7 +7,7 @@ from functools import cache
 from pathlib import Path
 from unittest.mock import patch
 
-from tests.permissive import trusting_orchestrator
+from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import store_pb2 as store

@@ -15,7 +15,7 @@ from typing import Final
 import grpc.aio
 import pytest
 from aiohttp import ClientTimeout
-from tests.timeouts import NEVER_S
+from tests.support.timeouts import NEVER_S
 
 _TIMEOUTS: Final = {
     "cli.commands.exec_session": "_EXIT_TIMEOUT_S",

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 
 import grpc.aio
 from google.protobuf.duration_pb2 import Duration
-from tests.permissive import ignore
+from tests.support.permissive import ignore
 from tests.unit.local_raft import LocalRaft, fill, network, node, service
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from tests.permissive import SoundUplink, ignore
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import SoundUplink, ignore
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
-from tests.permissive import ignore
-from tests.ports import free_port
+from tests.support.permissive import ignore
+from tests.support.ports import free_port
 
 from swarmnet.api.v1 import control_pb2, dispatcher_pb2, local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types

@@ -11,10 +11,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import grpc.aio
-from tests.permissive import admit_all, ignore, never_revoke, trust_all
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import retry, until
+from tests.support.permissive import admit_all, ignore, never_revoke, trust_all
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import retry, until
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
 from swarmnet.core.errors import NoLeader, OutcomeUnknown, Unavailable

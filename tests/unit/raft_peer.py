@@ -8,8 +8,8 @@ import struct
 from dataclasses import dataclass
 
 from google.protobuf.message import Message
-from tests.permissive import trust_all
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import trust_all
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.host.node.identity import Identity

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import grpc.aio
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, dispatcher_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher

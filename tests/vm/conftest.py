@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tests import registries
+from tests.support import registries
 from tests.vm.machine import KVM, Machine, choose_accelerator
 from tests.vm.swarm import MIRROR, Swarm
 from tests.vm.wire import Wire

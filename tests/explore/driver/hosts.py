@@ -8,7 +8,7 @@ from typing import Final
 
 from tests.explore.driver import waits
 from tests.explore.driver.swarm import Swarm
-from tests.faults import fill_disk, free_disk, move_to_own_disk
+from tests.support.faults import fill_disk, free_disk, move_to_own_disk
 
 from swarmnet.api.v1 import control_pb2 as control
 

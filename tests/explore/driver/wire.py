@@ -8,7 +8,7 @@ from typing import Final
 
 from tests.explore.driver.prober import SECRET
 from tests.explore.model.state import PORT_KEYS
-from tests.underlay import Sniffer
+from tests.support.underlay import Sniffer
 
 _ESP: Final = 50
 _ESP_IN_UDP_PORT: Final = 4500

@@ -14,10 +14,10 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.ports import free_port, silent_address
-from tests.timeouts import TIMEOUT_S
+from tests.support.ports import free_port, silent_address
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.manager_listeners import AS_CLIENT, AS_WORKER, Listeners, MadeUpSwarm, open_listeners
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types

@@ -7,7 +7,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.host.aio.disk_thread import DiskThread
 from swarmnet.host.daemon.metrics import expose

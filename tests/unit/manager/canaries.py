@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
+from tests.support.waiting import poll
 from tests.unit.core.store.test_secrecy import MARK
-from tests.waiting import poll
 
 from swarmnet.core.store.secrecy import SECRET_KINDS, secrets_in
 

@@ -7,8 +7,8 @@ import shutil
 import socket
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.manager.daemons import Fault, hosts
-from tests.waiting import until
 
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types

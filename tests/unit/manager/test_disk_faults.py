@@ -7,8 +7,8 @@ import threading
 
 import pytest
 from tests.e2e.manager_process import await_rpc
+from tests.support.waiting import until
 from tests.unit.manager.daemons import hosts
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.doctor import quorum

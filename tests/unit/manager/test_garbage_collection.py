@@ -6,7 +6,7 @@ import asyncio
 import gc
 import weakref
 
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.host.aio.ticks import call_every
 from swarmnet.manager.garbage_collection import collect_garbage

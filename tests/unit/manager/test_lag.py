@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.permissive import SoundUplink
+from tests.support.permissive import SoundUplink
 from tests.unit.local_raft import commit, fill, node
 
 from swarmnet.api.v1 import types_pb2 as types

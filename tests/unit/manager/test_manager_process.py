@@ -8,7 +8,7 @@ import sys
 
 import pytest
 from tests.e2e.manager_process import Manager
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 PREPARED = """
 from swarmnet.manager.main import prepare_grpc

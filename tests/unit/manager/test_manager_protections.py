@@ -4,11 +4,11 @@ import asyncio
 from itertools import islice
 
 import pytest
-from tests.idle_connections import idle
-from tests.timeouts import TIMEOUT_S
+from tests.support.idle_connections import idle
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import poll
 from tests.unit.manager.daemons import hosts
 from tests.unit.manager.wired_swarm import call, manager_on, status_of, wired_swarm
-from tests.waiting import poll
 
 from swarmnet.host.node.channel import bootstrap_channel
 from swarmnet.manager.server import connection_limits, key_check, rate_limit, server

@@ -1,7 +1,7 @@
 """A manager's files are synced before the operation that changed them returns."""
 
 import pytest
-from tests.power import Power, write_tree
+from tests.support.power import Power, write_tree
 from tests.unit.manager.daemons import hosts
 from tests.unit.stand_in_manager import StandIn
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.permissive import trusting_orchestrator
 from tests.sim.memory_disk import MemoryDisk
+from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.raft_log import KEY, SMALL, filled, put
 

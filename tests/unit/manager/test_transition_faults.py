@@ -11,8 +11,8 @@ from functools import partial
 
 import pytest
 from tests.e2e.manager_process import eventually
+from tests.support.waiting import until
 from tests.unit.manager.daemons import Fault, hosts
-from tests.waiting import until
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import control_pb2 as control

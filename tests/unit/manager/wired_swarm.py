@@ -13,10 +13,10 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
-from tests.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.manager.daemons import hosts
 from tests.unit.manager_listeners import certificate, said
-from tests.waiting import until
 
 from swarmnet.api import v1
 from swarmnet.api.v1 import ca_pb2

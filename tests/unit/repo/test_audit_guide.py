@@ -1,7 +1,7 @@
 """The check of the audit guide, which `make check` runs."""
 
 import pytest
-from tests.audit_guide import problems
+from tests.support.audit_guide import problems
 
 FILE = "tests/unit/repo/test_audit_guide.py"
 IN_CI = {f"{FILE}::test_existing_names_pass"}

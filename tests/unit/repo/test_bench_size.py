@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bench.size.state import Shape, make
-from tests.permissive import trusting_orchestrator
+from tests.support.permissive import trusting_orchestrator
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys.entitlement import entitled

@@ -1,6 +1,6 @@
 """A constructor or factory has no default that only tests use, so mypy notices a dropped safeguard.
 
-Tests pass their own stand-ins, such as those of `tests/permissive.py`.
+Tests pass their own stand-ins, such as those of `tests/support/permissive.py`.
 """
 
 import ast

@@ -6,9 +6,9 @@ import subprocess
 import sys
 
 import pytest
-from tests.cpu_time import CpuTime, ProcessTable
-from tests.parts import Part
-from tests.runner import run, startable
+from tests.support.cpu_time import CpuTime, ProcessTable
+from tests.support.parts import Part
+from tests.support.runner import run, startable
 
 QUICK = "unit/repo/test_layout.py::test_no_init_file_hides_the_other_roots"
 # The kernel reaps the child, as it does a lab's daemons, so the parent's rusage omits it.

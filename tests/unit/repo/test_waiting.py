@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from tests.waiting import eventually, poll, retry, until, until_notified
+from tests.support.waiting import eventually, poll, retry, until, until_notified
 
 
 async def test_false_condition_fails() -> None:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import StandIn, assignment, running
 from tests.unit.worker.test_worker_local import Host, QuietKernel, info, join
 

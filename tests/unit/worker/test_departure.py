@@ -5,7 +5,7 @@ import selectors
 import socket
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.worker.test_worker_agent import NET, assigned, bench, task
 
 from swarmnet.api.v1 import types_pb2 as types

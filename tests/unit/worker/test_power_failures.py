@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from tests.power import Power, write_tree
+from tests.support.power import Power, write_tree
 from tests.unit.stand_in_manager import StandIn
 from tests.unit.worker.test_worker_local import Host
 

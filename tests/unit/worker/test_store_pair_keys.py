@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.memory_store import MemoryStore
 from tests.unit.worker.network.kvstore.acts import KEY
 from tests.unit.worker.test_worker_local import Host, QuietKernel
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types

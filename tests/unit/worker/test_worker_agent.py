@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
-from tests.permissive import NoProbes, ignore, skip
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import NoProbes, ignore, skip
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.stand_in_manager import WORKER
-from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

@@ -17,11 +17,11 @@ from typing import Any, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 import pytest
-from tests.power import Power, write_tree
-from tests.timeouts import TIMEOUT_S
+from tests.support.power import Power, write_tree
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.stand_in_manager import CLUSTER, WORKER, StandIn, assignment, running
 from tests.unit.worker.test_worker_agent import NET, Gossip, Kernel, assigned, task
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from tests.e2e import forensics
 from tests.e2e.forensics import KeyMaterial, found
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.host.runtime.memory import wiping_environment
 from swarmnet.worker.system import memory

@@ -6,12 +6,12 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from tests.support.waiting import poll, until
 from tests.unit.host.node.test_renewal import rotate
 from tests.unit.memory_store import MemoryStore
 from tests.unit.stand_in_manager import assignment
 from tests.unit.worker.session.test_worker_promotion import ManagerDaemon, joined
 from tests.unit.worker.test_worker_local import QuietKernel, host, info, manager, with_network
-from tests.waiting import poll, until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

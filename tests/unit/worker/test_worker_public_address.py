@@ -4,12 +4,12 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.fake_addresses import FakeAddresses
 from tests.unit.stand_in_manager import StandIn, assignment, running
 from tests.unit.worker.test_worker_host_address import addresses_of, config_of
 from tests.unit.worker.test_worker_local import Host, info, join
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument

@@ -16,12 +16,12 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.memory_store import MemoryStore
 from tests.unit.stand_in_manager import WORKER, StandIn, assignment, running
 from tests.unit.worker.session.test_worker_promotion import take_over_request
 from tests.unit.worker.test_worker_local import Host, QuietGossip, QuietKernel
-from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import grpc
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.fake_swarm import Host
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -4,7 +4,7 @@ import asyncio
 import json
 
 import pytest
-from tests.permissive import trusting_orchestrator
+from tests.support.permissive import trusting_orchestrator
 from tests.tools.stack_state import connect
 from tests.unit import local_raft as local
 from tests.unit.control_api import make_swarm

@@ -1,7 +1,7 @@
 """`network update --opt encrypted` succeeds only once the network is encrypted."""
 
 import pytest
-from tests.timeouts import NEVER_S
+from tests.support.timeouts import NEVER_S
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types

@@ -10,13 +10,13 @@ from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.fake_swarm import make_host
 from tests.unit.local_raft import put
 from tests.unit.manager.dispatcher.test_exec_sessions import Swarm
 from tests.unit.manager.server.test_api_forward import pair
 from tests.unit.manager_listeners import AS_CLIENT, WORKER
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher

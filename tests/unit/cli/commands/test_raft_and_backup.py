@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
-from tests.power import Power
+from tests.support.power import Power
 from tests.unit.cheap_passphrases import make_cheap
 from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 

@@ -8,7 +8,7 @@ import threading
 
 import grpc
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import local_pb2 as local
 

@@ -12,7 +12,7 @@ from itertools import combinations
 from typing import Any, cast
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit import sample_swarm
 from tests.unit.dashboard_swarm import EPOCH, crash, snapshot, with_flows
 from tests.unit.sample_swarm import NOW_S

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
 from tests.tools.client import SWARMNET
 from tests.unit.control_api import HERE, make_swarm
 from tests.unit.docker_gateway import Docker, serving

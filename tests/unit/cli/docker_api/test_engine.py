@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.control_api import HERE, FakeManagers, make_api, make_swarm
 from tests.unit.docker_gateway import DirectClient
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.manager.canaries import plant_canaries
 from tests.unit.manager.wired_swarm import wired_swarm
 

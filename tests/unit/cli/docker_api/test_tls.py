@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TypeAlias, cast
 
 import pytest
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.docker_gateway import DirectClient
 from tests.unit.manager.control.test_clients import Swarm
 

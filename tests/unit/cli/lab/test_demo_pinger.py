@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.cli.lab.demo import pinger
 from swarmnet.cli.lab.demo.pinger import Pinger

@@ -17,7 +17,7 @@ from threading import Thread
 from urllib.request import urlopen
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.port_forwarding import Machine, _Connections, publish
 from swarmnet.core.errors import FailedPrecondition

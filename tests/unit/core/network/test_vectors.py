@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from tests.permissive import reject_voucher
+from tests.support.permissive import reject_voucher
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.api.v1 import store_pb2 as store

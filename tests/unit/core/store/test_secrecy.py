@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.control_api import HERE, FakeManagers, make_api, make_swarm
 from tests.unit.docker_gateway import DirectClient, serving

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.host.aio.deadlines import Deadlines
 from swarmnet.manager.raft.thread import StepBatch

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import aclosing
 
 import pytest
-from tests.ports import free_port, silent_address
-from tests.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.ports import free_port, silent_address
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
 
 from swarmnet.host.aio import reachability
 from swarmnet.host.aio.reachability import Port

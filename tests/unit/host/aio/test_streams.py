@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, dispatcher_pb2
 from swarmnet.host.aio import streams

@@ -8,7 +8,7 @@ import sys
 from contextlib import ExitStack
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 

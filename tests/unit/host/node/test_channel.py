@@ -9,9 +9,9 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import retry
 from tests.unit.cli.connection.test_connection import Relay
-from tests.waiting import retry
 
 from swarmnet.client import channels
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, HEARTBEATS_MISSED_DOWN

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import CLUSTER, StandIn, running
 
 from swarmnet.api.v1 import types_pb2 as types

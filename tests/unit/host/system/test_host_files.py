@@ -7,7 +7,7 @@ import stat
 from pathlib import Path
 
 import pytest
-from tests.power import Power
+from tests.support.power import Power
 
 from swarmnet.host.system.files import replace_file
 

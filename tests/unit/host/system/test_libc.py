@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.host.system import libc
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm, named
 from tests.unit.local_raft import edit, put, remove
 from tests.unit.local_raft import node as worker

@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.ports import silent_address
-from tests.timeouts import TIMEOUT_S
+from tests.support.ports import silent_address
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.manager.server.test_access import claim_of, metadata_of
 from tests.unit.manager.wired_swarm import call, manager_on, request_for, responses, status_of
 from tests.unit.raft_peer import Peer

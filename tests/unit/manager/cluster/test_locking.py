@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.control_api import HERE, NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import edit
 from tests.unit.raft_log import ME, SMALL
 from tests.unit.searched import words_in
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store

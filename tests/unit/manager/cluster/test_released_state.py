@@ -6,8 +6,8 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from tests.permissive import trusting_orchestrator
 from tests.released_state.record import FOLDER, PASSPHRASE, SECRET, has_stateful_services
+from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import store_pb2 as store

@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from tests.permissive import ignore
+from tests.support.permissive import ignore
 from tests.unit import local_raft as local
 from tests.unit.control_api import FakeManagers, make_api, make_swarm
 

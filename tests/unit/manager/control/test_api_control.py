@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, cast
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.control_api import (
     NO_CONTEXT,
     FakeManagers,

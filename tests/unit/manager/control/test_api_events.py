@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.control_api import FakeManagers, WatchContext, make_api, make_swarm
 from tests.unit.local_raft import LocalRaft, fill, network, put
 

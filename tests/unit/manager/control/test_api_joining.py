@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.permissive import ignore
+from tests.support.permissive import ignore
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 

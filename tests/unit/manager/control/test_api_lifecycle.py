@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.local_raft import LocalRaft, fill
 from tests.unit.manager_listeners import CLUSTER
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.control_api import FakeManagers, WatchContext, make_api, make_swarm
 from tests.unit.local_raft import put, service
 

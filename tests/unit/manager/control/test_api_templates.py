@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.permissive import trusting_orchestrator
+from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, create_service, make_api, make_swarm
 

@@ -9,8 +9,8 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from tests.permissive import trusting_orchestrator
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import trusting_orchestrator
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 

@@ -1,7 +1,7 @@
 """Failure detection of workers that have announced a restart or their host's shutdown."""
 
 import pytest
-from tests.permissive import SoundUplink
+from tests.support.permissive import SoundUplink
 from tests.unit import local_raft as local
 from tests.unit.core.network.test_nat_causes import CLOUD, GOSSIP, advice
 from tests.unit.manager.dispatcher.test_dispatcher_liveness import READY, beating, in_state, replay, swarm

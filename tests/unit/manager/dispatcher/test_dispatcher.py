@@ -8,11 +8,11 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
-from tests.permissive import SoundUplink
+from tests.support.permissive import SoundUplink
+from tests.support.waiting import until
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import MANAGERS, Bench, assigned, new_worker, running
 from tests.unit.obedient_worker import LOCAL_PEER, ObedientWorker
-from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

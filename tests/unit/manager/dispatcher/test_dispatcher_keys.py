@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.dispatcher_bench import Bench, assigned, running
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from itertools import count
 
 import pytest
-from tests.permissive import SoundUplink
+from tests.support.permissive import SoundUplink
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types

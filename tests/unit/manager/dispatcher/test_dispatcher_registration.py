@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from ipaddress import ip_address
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import Bench, assigned, new_worker, running
 from tests.unit.obedient_worker import LOCAL_PEER, ObedientWorker

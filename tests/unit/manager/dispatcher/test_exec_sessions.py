@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.dispatcher_bench import running
 from tests.unit.manager.server.test_api_forward import Pair, pair
 from tests.unit.manager_listeners import AS_CLIENT, AS_WORKER, WORKER

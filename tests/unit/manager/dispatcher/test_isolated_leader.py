@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.manager.dispatcher.test_dispatcher_liveness import (
     DOWN,

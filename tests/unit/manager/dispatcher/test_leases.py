@@ -8,8 +8,8 @@ from ipaddress import ip_address
 from typing import Any
 
 import pytest
-from tests.permissive import trusting_orchestrator
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import trusting_orchestrator
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.control_api import FakeManagers, make_api
 from tests.unit.manager.network.test_stored_endpoints import enable, is_rejected_after

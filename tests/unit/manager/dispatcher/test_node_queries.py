@@ -7,7 +7,7 @@ from collections import Counter
 from unittest.mock import Mock
 
 import pytest
-from tests.permissive import skip
+from tests.support.permissive import skip
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.images_pb2 import NodeImages

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 from structlog.testing import capture_logs
-from tests.permissive import SoundUplink, ignore
-from tests.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.permissive import SoundUplink, ignore
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
 

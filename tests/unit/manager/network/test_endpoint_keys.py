@@ -6,7 +6,7 @@ from ipaddress import ip_address
 from typing import cast
 
 import pytest
-from tests.permissive import trusting_orchestrator
+from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 

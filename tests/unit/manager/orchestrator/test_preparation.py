@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.permissive import trusting_orchestrator
 from tests.sim.slot_world import RUNNING, VOLUME, World
+from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.manager.orchestrator.test_quorums import pass_time
 

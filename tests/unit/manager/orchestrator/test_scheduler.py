@@ -7,7 +7,7 @@ from ipaddress import ip_address
 from typing import Any
 
 import pytest
-from tests.permissive import trusting_orchestrator
+from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -8,9 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.waiting import until
 from tests.unit.raft_cluster import Cluster, Manager, cluster, name_of
-from tests.waiting import until
 
 from swarmnet.manager.cluster.addresses import reconnect
 from swarmnet.manager.raft.member import Member

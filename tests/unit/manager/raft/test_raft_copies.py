@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from tests.timeouts import NEVER_S
+from tests.support.timeouts import NEVER_S
+from tests.support.waiting import until
 from tests.unit.raft_cluster import Cluster, Manager, cluster
 from tests.unit.raft_replay import Net
-from tests.waiting import until
 
 from swarmnet.host.system import libc
 from swarmnet.manager.raft.storage.anchor import is_copy, since, write_anchor

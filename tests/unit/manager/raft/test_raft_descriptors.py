@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.power import Power
 from tests.sim.memory_disk import MemoryDisk
+from tests.support.power import Power
 from tests.unit.raft_log import KEK
 
 from swarmnet.manager.raft.storage.disk import REAL_DISK, is_full, replace_file

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Self
 
 import pytest
-from tests.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.waiting import retry, until
 from tests.unit.raft_cluster import Cluster, cluster
-from tests.waiting import retry, until
 
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.manager.raft import handover as handover_module

@@ -6,10 +6,10 @@ import asyncio
 from collections import Counter
 from itertools import islice
 
-from tests.idle_connections import idle
-from tests.permissive import trust_all
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
+from tests.support.idle_connections import idle
+from tests.support.permissive import trust_all
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import AS_MANAGER, MANAGER
 
 from swarmnet.manager.raft.transport.connection import Connection

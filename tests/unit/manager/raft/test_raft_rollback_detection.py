@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.timeouts import NEVER_S
+from tests.support.timeouts import NEVER_S
+from tests.support.waiting import until
 from tests.unit.raft_cluster import cluster
 from tests.unit.raft_replay import KEK, Net
-from tests.waiting import until
 
 from swarmnet.manager.raft import rollback_detection
 from swarmnet.manager.raft.member import Age, LogEnd

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.raft_replay import Net
-from tests.waiting import until
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.manager.raft.entries import Change

@@ -4,9 +4,9 @@ import shutil
 from contextlib import closing
 
 import pytest
-from tests.power import Power, write_tree
+from tests.support.power import Power, write_tree
+from tests.support.waiting import retry, until
 from tests.unit.raft_cluster import KEK, cluster
-from tests.waiting import retry, until
 
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.secret import SecretBytes

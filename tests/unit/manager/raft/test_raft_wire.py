@@ -14,12 +14,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
-from tests.permissive import trust_all
-from tests.ports import free_port, silent_address
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import trust_all
+from tests.support.ports import free_port, silent_address
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.raft_cluster import CLUSTER, certificate, name_of
 from tests.unit.raft_peer import Peer
-from tests.waiting import until
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.compat.version import V0_3

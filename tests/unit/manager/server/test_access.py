@@ -9,7 +9,7 @@ import asyncio
 import grpc.aio
 import pytest
 from tests.sim.cluster import pair_key
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.manager.wired_swarm import (
     METHODS,
     PIPELINED,

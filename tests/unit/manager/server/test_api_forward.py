@@ -16,8 +16,9 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.local_raft import LocalRaft
 from tests.unit.manager_listeners import (
     AS_CLIENT,
@@ -31,7 +32,6 @@ from tests.unit.manager_listeners import (
     open_listeners,
     said,
 )
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types

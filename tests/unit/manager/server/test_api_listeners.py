@@ -16,8 +16,8 @@ import pytest
 from cryptography import x509
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from tests.ports import free_port
-from tests.timeouts import TIMEOUT_S
+from tests.support.ports import free_port
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.manager.canaries import plant_canaries
 from tests.unit.manager.server.test_access import READS
 from tests.unit.manager.wired_swarm import METHODS, PIPELINED, pipeline, request_for, responses

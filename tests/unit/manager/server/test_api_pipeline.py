@@ -11,7 +11,8 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.timeouts import NEVER_S
+from tests.support.timeouts import NEVER_S
+from tests.support.waiting import until
 from tests.unit.manager_listeners import (
     AS_CLIENT,
     AS_MANAGER,
@@ -24,7 +25,6 @@ from tests.unit.manager_listeners import (
     open_listeners,
     said,
 )
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types

@@ -4,6 +4,7 @@ import socket
 
 import grpc.aio
 import pytest
+from tests.support.waiting import poll
 from tests.unit.manager.server.test_access import ALLOWED, READS, STANDARD
 from tests.unit.manager.wired_swarm import (
     METHODS,
@@ -16,7 +17,6 @@ from tests.unit.manager.wired_swarm import (
     status_of,
     wired_swarm,
 )
-from tests.waiting import poll
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmScoped

@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import AS_MANAGER, AS_WORKER, MadeUpSwarm, open_listeners, said
 
 from swarmnet.api.v1 import dispatcher_pb2, dispatcher_pb2_grpc

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-from tests.idle_connections import idle
-from tests.timeouts import TIMEOUT_S
+from tests.support.idle_connections import idle
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from tests.permissive import trust_all
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import trust_all
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import AS_MANAGER, AS_WORKER, MANAGER, ROOT, MadeUpSwarm, open_listeners
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.manager.server.test_api_pipeline import get, pipe_to
 from tests.unit.manager_listeners import AS_WORKER, Listeners, MadeUpSwarm, certificate, open_listeners
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc

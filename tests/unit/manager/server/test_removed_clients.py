@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.local_raft import LocalRaft
 from tests.unit.manager_listeners import (
     AS_CLIENT,

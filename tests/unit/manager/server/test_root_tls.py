@@ -10,8 +10,8 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.permissive import trust_all
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import trust_all
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.host.node.channel import bootstrap_channel, node_channel
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request

@@ -12,9 +12,9 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners, said
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.core.errors import Unauthenticated, Unavailable

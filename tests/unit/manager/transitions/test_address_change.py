@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.fake_addresses import FakeAddresses
 
 from swarmnet.core.errors import InvalidArgument

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.manager import daemon as daemon_module

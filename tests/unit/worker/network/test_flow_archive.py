@@ -4,7 +4,7 @@ import os
 import time
 
 import pytest
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.core.network.enforcement.flow_history import MAX_KEPT

@@ -5,7 +5,7 @@ from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.dispatcher_pb2 import Assignment
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer

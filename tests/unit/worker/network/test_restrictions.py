@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.permissive import trusting_orchestrator
+from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import FakeManagers, create_network, create_service, make_api
 from tests.unit.manager.network.test_stored_endpoints import enable

@@ -12,7 +12,8 @@ import threading
 from contextlib import contextmanager, suppress
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.image_layouts import file
 from tests.unit.worker.orchestrator.images.test_image_loading import (
     docker_archive,
@@ -21,7 +22,6 @@ from tests.unit.worker.orchestrator.images.test_image_loading import (
     store,
     tmp_path,
 )
-from tests.waiting import until
 
 from swarmnet.api.v1.images_pb2 import ImagesQuestion
 from swarmnet.core.errors import InUse

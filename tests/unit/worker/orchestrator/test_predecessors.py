@@ -3,11 +3,11 @@
 import asyncio
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.worker.orchestrator.process import test_executor
 from tests.unit.worker.orchestrator.process.test_executor import namespace
 from tests.unit.worker.test_worker_agent import assigned, bench, task
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.common import agent

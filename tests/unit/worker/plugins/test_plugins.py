@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from tests.e2e.cli import run_cli
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.worker.plugins import client, cni, netavark
 from swarmnet.worker.plugins.server import serving_plugins

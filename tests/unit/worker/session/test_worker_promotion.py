@@ -10,10 +10,10 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.stand_in_manager import CLUSTER, WORKER, StandIn, Stream, assignment, running
 from tests.unit.worker.test_worker_local import Host, info, refused
-from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2, local_pb2_grpc

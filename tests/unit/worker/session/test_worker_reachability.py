@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.datapath_cases import remote
 
 from swarmnet.api.v1.dispatcher_pb2 import NetworkService

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import grpc.aio
 import pytest
 from tests.e2e.manager_process import eventually
-from tests.permissive import keep_error
-from tests.ports import free_port, silent_address
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import keep_error
+from tests.support.ports import free_port, silent_address
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.stand_in_manager import StandIn, Stream, assignment, running
-from tests.waiting import until
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types

@@ -5,7 +5,7 @@ from hashlib import sha256
 from unittest.mock import Mock
 
 import pytest
-from tests.permissive import ignore
+from tests.support.permissive import ignore
 from tests.unit.datapath_cases import SELF, desired, network, peer
 
 from swarmnet.core.network.datapath import xfrm

@@ -4,8 +4,8 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.permissive import reject_voucher
 from tests.sim.cluster import pair_key, paired_epochs, scope_epochs, shared_verifier, voucher
+from tests.support.permissive import reject_voucher
 
 from swarmnet.core.network.gossip.limits import MAX_BOOTS, MAX_CHANNELS
 from swarmnet.core.network.gossip.pairing import COMMON, PAIRED, gossip_cipher

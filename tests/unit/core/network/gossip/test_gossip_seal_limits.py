@@ -3,8 +3,8 @@
 from unittest.mock import Mock
 
 import pytest
-from tests.permissive import reject_voucher
 from tests.sim.cluster import pair_key, paired_epochs, scope_epochs, shared_verifier, voucher
+from tests.support.permissive import reject_voucher
 
 from swarmnet.core.network.gossip import pairing, seal
 from swarmnet.core.network.gossip.pairing import gossip_cipher

@@ -10,7 +10,7 @@ from ipaddress import ip_address
 import dns.message
 import dns.query
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.dns.names import View
 from swarmnet.worker.network.dns.early_answers import MAX_HELD

@@ -20,8 +20,8 @@ import dns.query
 import dns.rcode
 import dns.rrset
 import pytest
-from tests.permissive import ignore
-from tests.timeouts import TIMEOUT_S
+from tests.support.permissive import ignore
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.worker.network.dns.samples import put_service, web_zone
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher

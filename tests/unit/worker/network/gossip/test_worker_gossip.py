@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 from tests.sim.cluster import MANAGERS_KEY, NETWORK, scope_epochs, signed
-from tests.timeouts import TIMEOUT_S
-from tests.waiting import until_notified
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until_notified
 
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.endpoints import public_key

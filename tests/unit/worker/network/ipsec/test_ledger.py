@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
-from tests.power import Power
+from tests.support.power import Power
 from tests.unit.datapath_cases import desired, network
 
 from swarmnet.core.network.datapath.layout import Layout, layout

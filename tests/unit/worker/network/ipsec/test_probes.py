@@ -10,7 +10,7 @@ from ipaddress import ip_address
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.datapath_cases import desired, network
 
 from swarmnet.core.network.datapath.layout import layout

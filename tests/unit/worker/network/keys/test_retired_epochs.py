@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.errors import Internal
 from swarmnet.core.network.keys.derivation import EpochSecret

@@ -2,7 +2,7 @@
 
 import pytest
 from tests.kv.host import Host
-from tests.timeouts import NEVER_S
+from tests.support.timeouts import NEVER_S
 from tests.unit.memory_store import MemoryStore
 
 from swarmnet.worker.network.kvstore import local_endpoints, presence, reaper, registry, repair, service

@@ -2,6 +2,7 @@
 
 import pytest
 from tests.kv.host import create, new_public_key
+from tests.support.waiting import until
 from tests.unit.worker.network.kvstore import acts
 from tests.unit.worker.network.kvstore.acts import (
     KEY,
@@ -14,7 +15,6 @@ from tests.unit.worker.network.kvstore.acts import (
     start,
     view,
 )
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import shared_pb2 as shared

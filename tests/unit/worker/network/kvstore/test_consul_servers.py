@@ -13,8 +13,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from tests.kv.certificates import write_certificates
 from tests.kv.consul_stand_in import Agent, application, routes_of
-from tests.timeouts import NEVER_S
-from tests.waiting import retry
+from tests.support.timeouts import NEVER_S
+from tests.support.waiting import retry
 
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 from swarmnet.worker.network.kvstore.stores.address import Tls, parse

@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 from tests.kv.host import create, is_leased
+from tests.support.waiting import until
 from tests.unit.worker.network.kvstore import acts
 from tests.unit.worker.network.kvstore.acts import (
     KEY,
@@ -16,7 +17,6 @@ from tests.unit.worker.network.kvstore.acts import (
     start,
     view,
 )
-from tests.waiting import until
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local

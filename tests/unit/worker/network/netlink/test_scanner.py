@@ -4,7 +4,7 @@ from contextlib import closing
 from functools import partial
 from threading import Event
 
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.worker.network.netlink.scanner import Scanner, Urgency
 

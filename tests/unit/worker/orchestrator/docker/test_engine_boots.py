@@ -6,8 +6,8 @@ from pathlib import Path
 from unittest.mock import create_autospec
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.fake_engine import FakeEngine
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.docker import containers, exits, holder

@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until_notified
 from tests.unit import raft_cluster
 from tests.unit.fake_engine import FakeEngine
-from tests.waiting import until_notified
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecSpec

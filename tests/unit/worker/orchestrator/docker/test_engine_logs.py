@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from aiohttp import ClientError
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 from tests.unit.fake_engine import FakeEngine, frame
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher

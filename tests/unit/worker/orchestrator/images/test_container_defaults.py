@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.registries import busybox
+from tests.support.registries import busybox
 from tests.unit.image_layouts import Layout, file, folder, link, pipe
 from tests.unit.worker.orchestrator.images.test_image_store import tmp_path
 from tests.unit.worker.orchestrator.images.test_shared_layers import FILES, LAYERS

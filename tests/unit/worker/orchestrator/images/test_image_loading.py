@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from tests.power import Power
+from tests.support.power import Power
 from tests.unit.image_layouts import Layer, Layout, file, folder, link, packed
 
 from swarmnet.api.v1.images_pb2 import ImageLoad, ImagePortion, ImagesQuestion

@@ -8,9 +8,9 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.image_layouts import Layer, Layout, file, folder, link
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.image_names import HOST

@@ -13,8 +13,8 @@ from pathlib import Path
 from threading import Thread
 
 import pytest
-from tests.power import Power
-from tests.registries import Storage, digest_of, password_auth, serving
+from tests.support.power import Power
+from tests.support.registries import Storage, digest_of, password_auth, serving
 from tests.unit.image_layouts import file, packed
 from tests.unit.worker.orchestrator.images.test_image_store import tmp_path
 

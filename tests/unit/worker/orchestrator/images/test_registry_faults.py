@@ -17,8 +17,8 @@ from pathlib import Path
 from threading import Barrier, Thread
 
 import pytest
-from tests.registries import Storage, digest_of
-from tests.timeouts import TIMEOUT_S
+from tests.support.registries import Storage, digest_of
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.types_pb2 import RegistryAuth
 from swarmnet.core.errors import FailedPrecondition

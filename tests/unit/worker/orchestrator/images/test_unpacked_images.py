@@ -12,10 +12,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from tests.power import Power
-from tests.timeouts import TIMEOUT_S
+from tests.support.power import Power
+from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.image_layouts import Layout, file
-from tests.waiting import until
 
 from swarmnet.worker.orchestrator.images import oci, unpacked_images, unpacking
 from swarmnet.worker.orchestrator.images.images import ImageStore

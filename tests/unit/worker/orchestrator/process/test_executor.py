@@ -15,8 +15,8 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
-from tests.timeouts import NEVER_S
-from tests.waiting import until, until_notified
+from tests.support.timeouts import NEVER_S
+from tests.support.waiting import until, until_notified
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus

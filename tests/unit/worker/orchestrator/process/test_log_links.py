@@ -6,11 +6,11 @@ import json
 from dataclasses import replace
 
 import pytest
-from tests.timeouts import NEVER_S
+from tests.support.timeouts import NEVER_S
+from tests.support.waiting import until
 from tests.unit.image_layouts import Layout
 from tests.unit.worker.orchestrator.images.test_image_tasks import _layer
 from tests.unit.worker.orchestrator.process.test_executor import TASK, bench, mini, namespace
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.manager_process import Manager
+from tests.support.waiting import until
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import private, private_watch

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.support.waiting import eventually
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, namespace
-from tests.waiting import eventually
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.executors import owner_of

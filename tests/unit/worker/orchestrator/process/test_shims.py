@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.worker.orchestrator.process.test_executor import BLOBS, FILES, TASK, Bench, bench, namespace
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import shims, taskdir

@@ -8,8 +8,8 @@ import signal
 import sys
 
 import pytest
+from tests.support.waiting import until
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, _written, bench, namespace
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import shutdown, taskdir

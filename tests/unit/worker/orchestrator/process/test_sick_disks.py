@@ -6,9 +6,9 @@ import threading
 from contextlib import contextmanager
 
 import pytest
-from tests.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, namespace
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator import supervisor

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.power import Power
-from tests.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.power import Power
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.worker.orchestrator.process.test_executor import PASSWORD, TASK, Bench, bench, namespace
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion

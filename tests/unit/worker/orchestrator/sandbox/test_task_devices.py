@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
+from tests.support.waiting import until
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
-from tests.waiting import until
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecSpec

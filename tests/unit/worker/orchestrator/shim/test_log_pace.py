@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.timeouts import TIMEOUT_S
+from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.worker.orchestrator.shim import tasklog
 from swarmnet.worker.orchestrator.shim.log_pace import Budget

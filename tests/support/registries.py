@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.waiting import eventually
 from tests.unit.image_layouts import Layer, file, folder, link, packed
-from tests.waiting import eventually
 
 from swarmnet.host.registry import settings
 from swarmnet.worker.orchestrator.images.oci import this_architecture

@@ -10,7 +10,7 @@ from typing import Final
 
 from swarmnet.cli.lab import kernel
 
-TESTS: Final = Path(__file__).parent
+TESTS: Final = Path(__file__).parents[1]
 
 
 @dataclass(frozen=True)

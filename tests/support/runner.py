@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from tests.cpu_time import CpuTime, ProcessTable
-from tests.parts import TESTS, Part
+from tests.support.cpu_time import CpuTime, ProcessTable
+from tests.support.parts import TESTS, Part
 
 LABS_PER_CORE: Final = 2
 """A lab often waits for timers, so one leaves a core idle. Too many make their daemons miss deadlines."""
