@@ -457,7 +457,7 @@ sim-rotation: setup
 	@$(BIN)/python -m tests.sim.rotation_scenarios $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),2000))
 
 chaos-raft: setup
-	@$(BIN)/python -m tests.chaos.run --minutes $(or $(MINUTES),10) --seed $(or $(SEED),1) $(ARGS)
+	@$(BIN)/python -m tests.faults.chaos.run --minutes $(or $(MINUTES),10) --seed $(or $(SEED),1) $(ARGS)
 
 explore: setup
 	@$(BIN)/python -m tests.explore.run --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(REPLAY),--replay $(REPLAY)) $(ARGS)
@@ -467,11 +467,11 @@ explore-docker: setup $(ENGINE)
 
 explore-store: setup .venv/bin/docker-compose-v2 $(if $(filter consul,$(STORE)),.venv/bin/consul)
 	@export CONSUL=$(CURDIR)/$(BIN)/consul
-	$(BIN)/python -m tests.store_faults.run --store $(or $(STORE),etcd) --minutes $(or $(MINUTES),5) \
+	$(BIN)/python -m tests.faults.store.run --store $(or $(STORE),etcd) --minutes $(or $(MINUTES),5) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(REPLAY),--replay $(REPLAY)) $(ARGS)
 
 hitless: setup
-	@$(BIN)/python -m tests.hitless.run --rotations $(or $(ROTATIONS),1000) --seed $(or $(SEED),1) $(ARGS)
+	@$(BIN)/python -m tests.faults.hitless.run --rotations $(or $(ROTATIONS),1000) --seed $(or $(SEED),1) $(ARGS)
 
 # A user namespace is the last choice, because it has no eBPF.
 RUN_NFTABLES = $(if $(filter qemu,$(SWARMNET_LAB_KERNEL)),$(RUN_KERNEL),unshare -nm $$(unshare -nm true 2>/dev/null || echo -r))
@@ -483,20 +483,20 @@ upgrade: setup
 	@previous=$$($(BIN)/python -c 'import sys, bench.previous_release as r; print(r.install_release(sys.argv[1]).parents[2])' \
 	  "$(or $(FROM),$(error FROM=RELEASE, a number such as 0.2.0 or a commit))")
 	$(RUN_KERNEL) $$previous/.venv/bin/swarmnet lab run --kernel host --managers 3 --workers 3 --host outside --logs $$previous/logs -- \
-	  $(CURDIR)/$(BIN)/python -m tests.hitless.upgrade $$previous/.venv/bin
+	  $(CURDIR)/$(BIN)/python -m tests.faults.hitless.upgrade $$previous/.venv/bin
 	FROM=$(FROM) $(RUN_KERNEL) $(PYTEST) -p no:xdist -s tests/e2e/test_cluster_store_upgrade.py
 
 kills: setup
-	@$(RUN_KERNEL) $(BIN)/python -m tests.kills.run --kills $(or $(KILLS),200) --seed $(or $(SEED),1) $(ARGS)
+	@$(RUN_KERNEL) $(BIN)/python -m tests.faults.kills.run --kills $(or $(KILLS),200) --seed $(or $(SEED),1) $(ARGS)
 
 drills: setup
 	@status=0
-	$(BIN)/python -m tests.drills.run $(ARGS) || status=1
-	$(RUN_KERNEL) $(BIN)/python -m tests.drills.run --encrypted $(ARGS) || status=1
+	$(BIN)/python -m tests.faults.drills.run $(ARGS) || status=1
+	$(RUN_KERNEL) $(BIN)/python -m tests.faults.drills.run --encrypted $(ARGS) || status=1
 	exit $$status
 
 soak: setup
-	@$(BIN)/python -m tests.soak.run --minutes $(or $(MINUTES),10) --seed $(or $(SEED),1) $(ARGS)
+	@$(BIN)/python -m tests.faults.soak.run --minutes $(or $(MINUTES),10) --seed $(or $(SEED),1) $(ARGS)
 
 fresh:
 	@$(INSTALL) debootstrap

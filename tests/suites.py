@@ -21,7 +21,7 @@ _UNITS: Final = (
     Part("manager", "unit/manager -unit/manager/raft", labs=0),
     Part("raft", "unit/manager/raft", labs=0),
     Part("cli", "unit/cli", labs=0),
-    Part("units", "explore store_faults timing unit -unit/cli -unit/core -unit/manager", labs=0),
+    Part("units", "explore faults/store timing unit -unit/cli -unit/core -unit/manager", labs=0),
     Part("core", "unit/core scenarios sim", labs=0, niceness=5),  # it never waits, so it fills the gaps
 )
 _COSTLY_UNITS: Final = """
@@ -59,7 +59,9 @@ _COMPILED_RAFT: Final = """
 
 # The slow tests that run every night instead of on every change, and what covers their subjects meanwhile.
 _SMOKES: Final = "bench/test_smoke.py::test_smoke_run_prints_all_figures_and_judges_none"
-_NIGHTLY_FAULTS: Final = "chaos/test_chaos.py drills soak/test_soak.py"  # explore, and the Raft simulation
+_NIGHTLY_FAULTS: Final = (
+    "faults/chaos/test_chaos.py faults/drills faults/soak/test_soak.py"  # explore, and the Raft simulation
+)
 _HOST_PROGRAMS: Final = "e2e/test_real_host_programs.py"  # unit/cli/doctor/test_other_firewalls.py
 _WIREGUARD: Final = "e2e/test_wireguard_guide.py"  # the same, and kernel/test_egress.py
 _E2E: Final = f"e2e -{_HOST_PROGRAMS} -{_WIREGUARD}"
@@ -139,7 +141,7 @@ _NIGHTLY_SIM: Final = " ".join(
         "sim/test_rotation_sim.py::test_rotation_survives_a_fault_at_any_step",
         "unit/manager/test_transition_faults.py",  # test_daemon.py beside it
         # These check a checker and a generator, not the product.
-        "chaos/test_linearizability.py::test_a_lost_write_is_found_in_a_long_history",
+        "faults/chaos/test_linearizability.py::test_a_lost_write_is_found_in_a_long_history",
         "unit/core/network/test_vectors.py::test_generator_script_reproduces_the_vector_file",
         # It checks a shortcut of `make sim-years`, not the product.
         "sim/test_gossip_years.py::test_skipping_finds_the_same_suspicions_refutations_and_deaths",
@@ -178,17 +180,22 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         [
             Part(
                 "kernel",
-                f"attack {_E2E} kernel kills -{_ROTATION} -{_STOCK} {without(_NIGHTLY_ESP)}",
+                f"attack {_E2E} kernel faults/kills -{_ROTATION} -{_STOCK} {without(_NIGHTLY_ESP)}",
                 "kernel -tools",
             ),
             Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
-            Part("datapath", f"attack hitless kernel kills {without(_NIGHTLY_E2E)}", "-kernel"),
+            Part("datapath", f"attack faults/hitless kernel faults/kills {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("qemu", _STOCK, "kernel", lab_kernel="qemu"),
             Part("programs", f"engine kv parity tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("root", "unit", "root -extended", options=_PATIENT),
             Part("costly", _COSTLY_UNITS, _PLAIN_UNITS, labs=0, niceness=4, options=_PATIENT),
             Part("extended", f"explore unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
-            Part("fuzz", f"bench chaos fuzz soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}", labs=0, niceness=4),
+            Part(
+                "fuzz",
+                f"bench faults/chaos fuzz faults/soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}",
+                labs=0,
+                niceness=4,
+            ),
         ],
         # These two run alone: a lab that is short of CPU time drops packets.
         [Part("hitless", "hitless", "kernel")],

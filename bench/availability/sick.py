@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from bench.availability.app import INTERVAL_S
 from bench.availability.stage import CLIENTS, POOLS, WORKERS, Stage, Window, count_failures, note
-from tests.hitless.swarm import Swarm
+from tests.faults.hitless.swarm import Swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from bench.availability import app as availability_app
 from bench.busy.neighbours import PERIOD_S, Neighbours, Traffic, build_programs
-from tests.hitless.swarm import Swarm, eventually
+from tests.faults.hitless.swarm import Swarm, eventually
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types

@@ -33,7 +33,7 @@ from bench.busy.scene import USUAL_TASKS, Plan
 from bench.busy.stalls import measure_stalls
 from bench.previous_release import add_beside, install_release, is_compiled
 from bench.report import new_parser, parse, reporting
-from tests.hitless.swarm import ExperimentError
+from tests.faults.hitless.swarm import ExperimentError
 
 _SINGLE_ROWS: Final = {
     "requests": measure_requests,

@@ -15,7 +15,7 @@ from bench.busy.neighbours import OUTSIDE
 from bench.busy.scene import Plan, Scene, script, staged
 from bench.idle_worker.measure import cpu_s
 from bench.report import Target
-from tests.hitless.swarm import eventually
+from tests.faults.hitless.swarm import eventually
 
 from swarmnet.cli.lab.daemons import Daemon
 from swarmnet.worker.network.reconciler import REPAIR_PERIOD_S

@@ -10,7 +10,7 @@ from typing import Final
 from bench.busy.scene import USUAL_TASKS, Plan, staged
 from bench.idle_worker.measure import cpu_s
 from bench.report import Target
-from tests.hitless.swarm import ExperimentError
+from tests.faults.hitless.swarm import ExperimentError
 
 _RATIO: Final = Target(3, of="ratio")
 _REPLICAS: Final = 4

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.busy import tables
-from tests.hitless.swarm import eventually
+from tests.faults.hitless.swarm import eventually
 
 from swarmnet.lab import Lab
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from bench.busy.neighbours import OUTSIDE
 from bench.busy.scene import Outcome, Plan, Scene, staged
-from tests.hitless.swarm import ExperimentError
+from tests.faults.hitless.swarm import ExperimentError
 
 _ROUNDS, _CONNECTIONS = 21, 500
 """Few enough connections in all that no source port runs short."""

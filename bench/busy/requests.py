@@ -8,7 +8,7 @@ from typing import Final
 from bench.availability import app as availability_app
 from bench.availability.stage import LISTENS, RequestLog, count_failures
 from bench.busy.scene import Plan, script, staged
-from tests.hitless.swarm import eventually
+from tests.faults.hitless.swarm import eventually
 
 _TASKS: Final = 60
 _AFTERMATH_S: Final = 5.0

@@ -20,7 +20,7 @@ from bench.idle_worker.measure import cpu_s, daemon_pids
 from bench.previous_release import ROOT
 from bench.report import Report
 from tests.e2e.labs import sandbox_namespace
-from tests.hitless.swarm import ExperimentError, eventually
+from tests.faults.hitless.swarm import ExperimentError, eventually
 
 from swarmnet.cli.lab.daemons import Daemon
 from swarmnet.lab import Lab

@@ -15,8 +15,8 @@ import pytest
 from dns.message import make_query
 from tests.e2e.store_hosts import HOSTS
 from tests.e2e.store_releases import MixedHosts, running
-from tests.hitless.measure import Streams
-from tests.hitless.streams import Plan
+from tests.faults.hitless.measure import Streams
+from tests.faults.hitless.streams import Plan
 from tests.support.timeouts import TIMEOUT_S
 from tests.support.waiting import eventually
 

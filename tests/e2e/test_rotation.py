@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 import pytest
 from tests.e2e.labs import Swarm
-from tests.hitless.swarm import Swarm as Operator
+from tests.faults.hitless.swarm import Swarm as Operator
 from tests.support.waiting import eventually
 
 from swarmnet.lab import running
