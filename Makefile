@@ -202,32 +202,32 @@ $(PACKAGED)/.synced: pyproject.toml uv.lock core/compile.py $(shell find $(ROOTS
 	install $$folder/usr/bin/promtool $@
 	rm -r $$folder
 
-.venv/bin/cnitool: packaging/build-cnitool | .venv/.packages
-	@packaging/build-cnitool $@
+.venv/bin/cnitool: tests/setup/build-cnitool | .venv/.packages
+	@tests/setup/build-cnitool $@
 
 # $(call from-debian-13,PACKAGE,PATH): extract one program from a Debian 13 package as the target.
 define from-debian-13
 @folder=$$(mktemp -d)
 mkdir -p $(@D)
-packaging/from-debian trixie $$folder $1
+tests/setup/from-debian trixie $$folder $1
 install $$folder/$2 $@
 rm -r $$folder
 endef
 
 # Debian 12's user-mode-linux takes twice as long as 13's to start a process. The newer one needs a newer C library, so it gets its own root.
 # If the download fails, this directory stays empty and the system's user-mode-linux is used.
-$(UML): packaging/linux.uml | .venv/.packages
+$(UML): tests/setup/linux.uml | .venv/.packages
 	@folder=$$(mktemp -d)
 	rm -rf $@
 	mkdir -p $@
 	if [ ! -d /usr/lib/uml ]; then
 	  echo 'This system has no user-mode-linux'
-	elif packaging/from-debian trixie $$folder user-mode-linux libc6; then
+	elif tests/setup/from-debian trixie $$folder user-mode-linux libc6; then
 	  mkdir -p $@/root/{dev,host,proc,root}
 	  mv $$folder/usr $@/root
 	  ln -s usr/lib $@/root/lib
 	  ln -s usr/lib64 $@/root/lib64
-	  install packaging/linux.uml $@
+	  install tests/setup/linux.uml $@
 	else
 	  echo "Using the system's user-mode-linux, so ESP tests may take twice as long. To retry the download: rm -r $@"
 	fi
@@ -236,7 +236,7 @@ $(UML): packaging/linux.uml | .venv/.packages
 # Debian 11 is the last release with Consul.
 .venv/bin/consul:
 	@folder=$$(mktemp -d)
-	packaging/from-debian bullseye $$folder consul
+	tests/setup/from-debian bullseye $$folder consul
 	install -D $$folder/usr/bin/consul $@
 	rm -r $$folder
 
@@ -244,14 +244,14 @@ $(UML): packaging/linux.uml | .venv/.packages
 .venv/host-programs:
 	@rm -rf $@.new
 	mkdir -p $@.new
-	packaging/from-debian --with-dependencies bookworm $(CURDIR)/$@.new firewalld ufw dbus-daemon systemd dash coreutils grep
+	tests/setup/from-debian --with-dependencies bookworm $(CURDIR)/$@.new firewalld ufw dbus-daemon systemd dash coreutils grep
 	mv $@.new $@
 
 # The shipper of docs/log-shipping.md. Installing it would make it this machine's system logger.
 .venv/rsyslog: | .venv/.packages
 	@rm -rf $@.new
 	mkdir -p $@.new
-	packaging/from-debian bookworm $(CURDIR)/$@.new rsyslog libestr0 libfastjson4
+	tests/setup/from-debian bookworm $(CURDIR)/$@.new rsyslog libestr0 libfastjson4
 	mv $@.new $@
 
 # Compose v2 is available from Debian 13.
@@ -281,7 +281,7 @@ ENGINE := $(TOOLS)/engine
 WITH_ENGINE := PATH=$(CURDIR)/$(ENGINE):$$PATH
 $(ENGINE): | .venv/.packages
 	@folder=$$(mktemp -d)
-	packaging/from-debian sid $$folder docker.io docker-cli containerd
+	tests/setup/from-debian sid $$folder docker.io docker-cli containerd
 	mkdir -p $(TOOLS) $$folder/made
 	for each in dockerd docker docker-proxy containerd containerd-shim-runc-v2; do
 	  install $$(find $$folder/usr -type f -perm -u+x -name $$each) $$folder/made
@@ -404,7 +404,7 @@ demo: product
 
 try-guides: product
 	@$(INSTALL_NEEDS) busybox
-	packaging/try-guides
+	tests/install/try-guides
 
 # --- benchmarks
 bench-%: setup $(BENCH_VENV)/.synced
@@ -500,7 +500,7 @@ soak: setup
 
 fresh:
 	@$(INSTALL) debootstrap
-	WITHOUT='$(WITHOUT)' packaging/fresh $(or $(RELEASE),bookworm) $(or $(RUN_AS),root) $(TARGETS)
+	WITHOUT='$(WITHOUT)' tests/install/fresh $(or $(RELEASE),bookworm) $(or $(RUN_AS),root) $(TARGETS)
 
 package: .venv/.uv
 	@$$(command -v $(BIN)/python || echo python3) packaging/install-needs $(BUILD_NEEDS)
@@ -509,20 +509,20 @@ package: .venv/.uv
 try-package: setup
 	@command -v systemd-analyze >/dev/null || $(INSTALL) systemd
 	$(INSTALL) rpm
-	packaging/try-package
+	tests/install/try-package
 
 test-package: setup
-	@packaging/try-bundle
+	@tests/install/try-bundle
 
 try-fresh: setup
 	@$(INSTALL) debootstrap
-	packaging/try-fresh $(or $(RELEASE),bookworm trixie)
+	tests/install/try-fresh $(or $(RELEASE),bookworm trixie)
 
 try-lowest: setup
-	@packaging/try-lowest
+	@tests/install/try-lowest
 
 try-pythons: .venv/.lab-packages
-	@packaging/try-pythons $(ARGS)
+	@tests/install/try-pythons $(ARGS)
 
 docs: .venv/.synced
 	@$(BIN)/python docs/build.py

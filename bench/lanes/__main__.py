@@ -83,7 +83,7 @@ def _unpack_kernel(folder: Path) -> None:
 def _prepare(folder: Path) -> None:
     if not (_QEMU / "complete").exists():
         _QEMU.mkdir(parents=True, exist_ok=True)
-        fetch = ["packaging/from-debian", "--with-dependencies", "trixie", str(_QEMU), "qemu-system-x86"]
+        fetch = ["tests/setup/from-debian", "--with-dependencies", "trixie", str(_QEMU), "qemu-system-x86"]
         subprocess.run(fetch, cwd=ROOT, check=True)
         (_QEMU / "complete").touch()
     build_guest("trixie", "lanes.guest", folder)

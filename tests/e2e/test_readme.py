@@ -1,4 +1,4 @@
-"""Run the commands of the README verbatim. packaging/try-guides runs those of the tutorial."""
+"""Run the commands of the README verbatim. tests/install/try-guides runs those of the tutorial."""
 
 from __future__ import annotations
 

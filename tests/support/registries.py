@@ -145,6 +145,6 @@ def use_lab_mirror(monkeypatch: pytest.MonkeyPatch) -> str:
     return address
 
 
-if __name__ == "__main__":  # for packaging/try-units
+if __name__ == "__main__":  # for tests/install/try-units
     add_web_server(Path(sys.argv[1]))
     Path(sys.argv[1], "config.yml").write_text(configuration(Path(), "127.0.0.1:5000"))

@@ -1,4 +1,4 @@
-"""packaging/from-debian, which unpacks the packages of another Debian suite."""
+"""tests/setup/from-debian, which unpacks the packages of another Debian suite."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[3] / "packaging/from-debian"
+SCRIPT = Path(__file__).parents[3] / "tests/setup/from-debian"
 APT = """#!/bin/sh
 case "$*" in
   indextargets*) echo http://mirror.example/debian/ ;;

@@ -1,4 +1,4 @@
-"""Static checks of the systemd units. packaging/try-units runs them."""
+"""Static checks of the systemd units. tests/install/try-units runs them."""
 
 from __future__ import annotations
 

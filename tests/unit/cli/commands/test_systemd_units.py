@@ -1,4 +1,4 @@
-"""`swarmnet systemd-units`. packaging/try-package also starts the written units under systemd."""
+"""`swarmnet systemd-units`. tests/install/try-package also starts the written units under systemd."""
 
 from __future__ import annotations
 
