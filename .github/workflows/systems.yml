@@ -3,7 +3,7 @@ name: Systems
 
 on:
   pull_request:
-    paths: [Makefile, "packaging/**", "cli/swarmnet/cli/lab/**", "host/swarmnet/host/system/**", .github/workflows/systems.yml]
+    paths: [Makefile, setup.mk, "tests/install/**", "packaging/**", "cli/swarmnet/cli/lab/**", "host/swarmnet/host/system/**", .github/workflows/systems.yml]
   schedule:
     - cron: "47 3 * * *"
   workflow_dispatch:
