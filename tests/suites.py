@@ -198,7 +198,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             ),
         ],
         # These two run alone: a lab that is short of CPU time drops packets.
-        [Part("hitless", "hitless", "kernel")],
+        [Part("hitless", "faults/hitless", "kernel")],
         [Part("explore", f"explore {without(_NIGHTLY_PLANS)}", "explore", labs=2)],
     ],
     "test-nightly": [
@@ -215,7 +215,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("nightly-sim", _NIGHTLY_SIM, labs=0, niceness=4),
         ],
         [Part("nightly-explore", _NIGHTLY_PLANS, "explore", labs=2)],
-        [Part("nightly-store", "store_faults", "explore")],
+        [Part("nightly-store", "faults/store", "explore")],
     ],
     "test-bench": [[*_BENCH]],
     "test-wheel": [

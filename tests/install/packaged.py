@@ -1,4 +1,4 @@
-"""Checks of the package in /opt/swarmnet. tests/install/try-bundle runs them in a lab of the packaged daemons."""
+"""Checks of the package in /opt/swarmnet. tests/install/try-bundle runs them in its lab."""
 
 import json
 import secrets
