@@ -74,7 +74,7 @@ function nameLines(name: string): string[] {
 const ruler = document.createElement("canvas").getContext("2d")!;
 
 function textSize(lines: string[], font: string): Size {
-  ruler.font = `${font} Inter, system-ui, sans-serif`;
+  ruler.font = `${font} system-ui, sans-serif`;
   // The page's digits are all as wide as a zero, and the canvas's are not.
   const widths = lines.map((line) => ruler.measureText(line.replace(/\d/g, "0")).width);
   return { width: Math.ceil(Math.max(0, ...widths) * 1.03), height: ROW * lines.length };
