@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import socket
 from collections import Counter
@@ -15,6 +16,7 @@ from tests.explore.driver.starvation import Starvation
 from tests.explore.model import shares
 from tests.explore.model.causes import Cause, Change, Life, Step
 from tests.explore.model.excuses import TABLE, Pace
+from tests.explore.model.exemptions import EXEMPTIONS
 from tests.explore.model.history import Round, mtu_range
 from tests.explore.model.judge import Judge, Reading, Result, is_informed, unreported_losses
 from tests.explore.model.names import Reply, all_lookups
@@ -73,6 +75,35 @@ def test_every_cause_has_a_row_and_every_row_a_page():
     for file, _, anchor in (each.page.partition("#") for each in TABLE):
         titles = re.findall(r"(?m)^#+ (.*)", (Path(__file__).parents[2] / "docs" / file).read_text())
         assert anchor in ["", *(each.lower().replace(" ", "-") for each in titles)], file
+
+
+def test_every_function_that_consults_faults_is_listed_or_excuses_nothing():
+    excuse_nothing = {
+        "invariants.cluster.restores_return_to_the_backup",
+        "invariants.evidence.rulings",
+        "model.causes.of_faults",
+        "model.history.faults",
+        "model.restarts._are_separated",
+        "model.restarts._runs",
+        "model.volumes._require_place",
+        "model.volumes.follow",
+    }
+    files = (each for part in ("model", "invariants") for each in Path(__file__).with_name(part).glob("*.py"))
+    functions = [
+        (f"{file.parent.name}.{file.stem}.{node.name}", node)
+        for file in files
+        if file.stem != "state"  # it follows the plan, and judges nothing
+        for node in ast.walk(ast.parse(file.read_text()))
+        if isinstance(node, ast.FunctionDef)
+    ]
+    consulting = {
+        name
+        for name, function in functions
+        for node in ast.walk(function)
+        if getattr(node, "attr", "") in ("faults", "faulty", "restores", "overload", "may_be_down_from")
+    }
+    assert consulting - EXEMPTIONS.keys() == excuse_nothing
+    assert EXEMPTIONS.keys() <= {name for name, _ in functions}
 
 
 def test_blocked_esp_excuses_only_encrypted_paths_until_the_fallback():
