@@ -1,9 +1,8 @@
 """Direct access to the tables of iptables-legacy, and load balancing for kernels without nftables NAT.
 
 Rules are encoded as binary structures (linux/netfilter/x_tables.h, linux/netfilter_ipv4/ip_tables.h).
-Each change of a service rewrites a table in every sandbox: with iptables-restore, a user-mode-linux lab with
-ten tasks needs 1.5 times the CPU time. Only IPv4 is balanced: IPv6 virtual IPs and mesh ports do
-not work on such kernels.
+Each change of a service rewrites a table in every sandbox, so starting iptables-restore would cost too much.
+Only IPv4 is balanced: IPv6 virtual IPs and mesh ports do not work on such kernels.
 """
 
 from __future__ import annotations
