@@ -140,8 +140,9 @@ class Move:
 
 
 @pytest.fixture
-def move(tmp_path: Path) -> Iterator[Move]:
-    with docker_swarm(tmp_path, ROOT / "out/migration") as hosts, ExitStack() as ending:
+def move(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Move]:
+    folder = tmp_path_factory.mktemp("m")  # short, because the engines' sockets are beneath it
+    with docker_swarm(folder, ROOT / "out/migration") as hosts, ExitStack() as ending:
         for stack in PORTS:
             hosts.deploy_in_docker(stack)
         taps = {stack: ending.enter_context(closing(Tap(hosts, at))) for stack, at in DATABASE_HOSTS.items()}
