@@ -174,6 +174,7 @@ def test_plan_names_data_ports_and_differences_and_changes_nothing(both):
         "network back: create, encrypted",
         "becomes stateful",
         "data: data on w3",
+        "copies that Docker is not using: on w1",
         "by name from blog_app",
         "shop_web: cannot be imported: cannot create service shop_web: port '30007' is already in use",
         "shop_box: cannot be imported: only the default Seccomp",
@@ -367,10 +368,10 @@ def _write_beside(both):
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        (lambda both: both.docker.nodes["w2"]["Status"].update(State="down"), "w2 is down in Docker"),
+        (lambda both: both.docker.nodes["w3"]["Status"].update(State="down"), "w3 is down in Docker"),
         (lambda both: both.set_executors("w2", "process"), "Restart them with --docker-host"),
         (lambda both: both.mark_down("w3"), "its data is on w3, where swarmnet cannot run it"),
-        (lambda both: both.hosts["w3"].volumes.clear(), "finds no volume data"),
+        (lambda both: both.hosts["w3"].volumes.clear(), "lists no volume data"),
         (lambda both: both.create("rival", "--publish=30007:80"), "port '30007' is already in use"),
         (lambda both: both.docker.add("shop_new", "w1"), "swarmnet lacks these services: shop_new"),
         (_fail_on_two_hosts, "has been tried on w1, w3"),
@@ -383,6 +384,71 @@ def test_switch_refuses_before_it_stops_anything(both, change, reason):
     change(both)
     assert reason in both.migrate("switch shop", 1)
     assert both.docker.changes == []
+
+
+def test_dead_host_holds_up_no_service_without_data(both):
+    both.add_shop()
+    both.migrate("import --apply")
+    both.docker.nodes["w2"]["Status"]["State"] = "down"
+    listed = both.docker.slots
+    both.docker.slots = lambda name: {slot: host for slot, host in listed(name).items() if host != "w2"}
+    both.migrate("switch shop")
+    assert len(both.processes("shop_web")) == 2
+
+
+@pytest.mark.parametrize("has_gone_back", [False, True])
+def test_only_a_switch_starts_a_service_that_docker_runs(both, has_gone_back):
+    both.add_shop()
+    both.migrate("import --apply")
+    if has_gone_back:
+        both.migrate("switch shop")
+        both.migrate("switch --back shop")
+    for line in (
+        "scale -d shop_db=1",
+        "update -d --replicas=1 shop_db",
+        "update -d --replicas=1 --label-rm=migrate.swarmnet.stopped shop_db",
+        "update -d --constraint-rm=node.id==stopped-for-migration shop_agent",
+        *["rollback -d shop_db"] * has_gone_back,
+    ):
+        assert "swarmnet migrate switch" in both.run(f"service {line}", statuses=(1,))
+    both.run("service update -d --label-rm=migrate.swarmnet.stopped shop_web")
+    both.run("service scale -d shop_web=1")
+    assert (len(both.processes("shop_web")), both.processes("shop_db")) == (1, [])
+
+
+def test_change_in_docker_while_switched_needs_an_import_after_going_back(both):
+    both.add_shop()
+    both.migrate("import --apply")
+    both.migrate("switch shop")
+    both.docker.spec("shop_db")["TaskTemplate"]["ContainerSpec"]["Env"] = ["V=7"]
+    both.migrate("switch --back shop")
+    assert "shop_db: it has changed in Docker" in both.migrate("switch shop", 1)
+    assert "loses any changes" in both.migrate("import --apply")
+    both.migrate("switch shop")
+    assert both.spec("shop_db").env == ["V=7"]
+
+
+def test_service_that_docker_scaled_to_zero_keeps_its_changes_and_takes_no_doubtful_copy(both):
+    both.add_shop()
+    both.migrate("import --apply")
+    both.migrate("switch shop")
+    both.run("service update -d --env-add=V=3 shop_db")
+    both.run("service scale -d shop_web=1")
+    both.migrate("switch --back shop")
+    both.docker.spec("shop_db")["Mode"]["Replicated"]["Replicas"] = 0
+    both.docker.tasks[:] = [each for each in both.docker.tasks if each["ServiceID"] != "id-shop_db"]
+    assert "Made 0 changes" in both.migrate("import --apply")
+    assert "last used the data on w1, w3" in both.migrate("switch shop", 1)
+    both.hosts["w1"].volumes.clear()
+    both.wait(0)
+    assert "shop_db has no replicas in swarmnet" in both.migrate("switch shop")
+    assert (both.spec("shop_db").stateful, both.spec("shop_db").env) == (True, ["V=3"])
+
+
+def test_writer_that_is_scaled_to_zero_becomes_stateful(both):
+    both.docker.add("shop_db", container=mount("data"))
+    both.migrate("import --apply")
+    assert both.spec("shop_db").stateful
 
 
 def test_running_job_delays_a_switch(both):

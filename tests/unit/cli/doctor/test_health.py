@@ -56,6 +56,19 @@ def test_healthy_swarm_has_no_problems() -> None:
     assert problems_of(make_swarm()) == {}
 
 
+def test_containers_of_a_silent_engine_are_a_problem(host: Host) -> None:
+    able = types.NodeCapabilities(docker_driver=True, executors=["process"])
+    node = types.Node(meta={"id": "n"}, hostname="w1", state=types.NODE_STATE_READY, capabilities=able)
+    task = types.Task(node_id="n", state=types.TASK_STATE_RUNNING, desired_state=types.TASK_STATE_RUNNING)
+    answers = host.manager().answers
+    answers.update(_healthy_answers(make_swarm().raft))
+    answers["ListNodes"] = [control.ListNodesResponse(nodes=[control.NodeView(node=node)])]
+    answers["ListTasks"] = [control.ListTasksResponse(tasks=[task])]
+    assert "engines" not in host.swarmnet("status").out, "a process needs no engine"
+    answers["ListTasks"][0].tasks[0].container_id = "c"
+    assert "Docker does not answer on w1" in host.swarmnet("status").out
+
+
 def test_node_that_a_rotation_skipped_is_reported_with_network_and_cause() -> None:
     epoch = types.Epoch(skipped=[types.SkippedNodes(nodes=["id"], reason="MTU too large")])
     swarm = make_swarm(keys=[control.KeyView(name="net", scope=types.KeyScope(epochs=[epoch]))])

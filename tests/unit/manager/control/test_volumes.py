@@ -71,6 +71,16 @@ async def test_volumes_are_listed_with_their_node_and_tasks(api: Control) -> Non
     ]
 
 
+async def test_list_names_an_engine_whose_volumes_are_missing_from_it(api: Control, swarm: Store) -> None:
+    def lose_engine(node: types.Node) -> None:
+        node.capabilities.executors[:] = ["process"]
+        node.capabilities.volumes.copies.add(name="rows", docker=True)
+
+    edit(swarm.state, types.Node, "node-w1", lose_engine)
+    answer = await api.ListVolumes(control.ListVolumesRequest(), NO_CONTEXT)
+    assert answer.warnings == ["no response from the Docker engine of node w1"]
+
+
 async def test_only_an_unused_unambiguous_volume_is_removed(api: Control, nodes: Nodes) -> None:
     with pytest.raises(InvalidArgument, match="2 volumes are named data"):
         await remove(api, "data")

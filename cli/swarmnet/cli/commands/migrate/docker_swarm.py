@@ -83,7 +83,10 @@ class DockerSwarm:
                     status, answer = response.status, response.read()
         except (OSError, HTTPException) as error:
             reason = getattr(error, "strerror", None) or type(error).__name__
-            raise Unavailable(f"cannot reach Docker at {self._path}: {reason}", hint=_USE_A_MANAGER) from None
+            raise Unavailable(
+                f"cannot reach Docker at {self._path}: {reason}",
+                hint=f"Check that its engine is running. {_USE_A_MANAGER}",
+            ) from None
         if status < HTTPStatus.BAD_REQUEST:
             return answer
         refusal = NotFound if status == HTTPStatus.NOT_FOUND else FailedPrecondition

@@ -13,7 +13,7 @@ from swarmnet.cli.commands.service.registry_auth import Logins
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo, pluralize
 from swarmnet.core.docker.migration.plan import Item, Ours, Planner, Theirs
-from swarmnet.core.docker.migration.record import is_stopped, own_spec
+from swarmnet.core.docker.migration.record import as_started, is_stopped
 from swarmnet.core.docker.migration.swarms import listed
 from swarmnet.core.errors import (
     AlreadyExists,
@@ -99,7 +99,7 @@ class Import:
                 kind = _CHANGES[each.request.DESCRIPTOR]
                 request = getattr(check.changes.add(**{kind: each.request}), kind)
                 if each.kind == "service":
-                    request.spec.CopyFrom(own_spec(request.spec))
+                    request.spec.CopyFrom(as_started(request.spec))
                 elif each.kind == "secret" or (each.kind == "config" and each is not item):
                     request.data = request.data if request.template_driver else b"-"
         try:

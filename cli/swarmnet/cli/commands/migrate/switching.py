@@ -17,18 +17,20 @@ from swarmnet.cli.commands.migrate.our_swarm import OurSwarm
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo
 from swarmnet.core.docker.migration.homes import is_finished
-from swarmnet.core.docker.migration.plan import cut_off, fingerprint
-from swarmnet.core.docker.migration.record import is_stopped, own_spec, record_of
+from swarmnet.core.docker.migration.plan import cut_off, is_outdated
+from swarmnet.core.docker.migration.record import Record, is_stopped, starting_spec
 from swarmnet.core.docker.migration.swarms import DOCKER, Swarm, listed
 from swarmnet.core.docker.migration.switch import Move, describe
 from swarmnet.core.errors import Conflict, DeadlineExceeded, FailedPrecondition, SwarmnetError
-from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 
 _POLL_S: Final = 0.1
 _REPORT_S: Final = 10.0
 _WAIT_S: Final = 300.0
 """The limit for each phase. The tasks' own stop grace period is added to the first."""
-_INTERRUPTED: Final = "The switch is unfinished. Repeat the command to finish it, or {} --back to undo it."
+_INTERRUPTED: Final = (
+    "The switch is unfinished. To finish it, repeat the command. To undo it, run it {} --back."
+)
 
 
 class Switch:
@@ -51,7 +53,7 @@ class Switch:
             return
         self._check()
         self._choose_copies()
-        advice = _INTERRUPTED.format("without" if self._back else "add")
+        advice = _INTERRUPTED.format("without" if self._back else "with")
         grace_s = max(each.leaving.stop_grace_period.seconds for each in self._moves())
         try:
             echo(f"Stopping in {self._source.name}: {listed(self._names)}")
@@ -68,9 +70,10 @@ class Switch:
             raise
         for move in self._moves():
             hosts = listed({host for _, host in move.homes})
-            echo(
-                f"{move.name} runs in {self._target.name}" + (f", with its data on {hosts}" if hosts else "")
+            verb = (
+                "has no replicas" if move.wanted.mode in REPLICATED and not move.wanted.replicas else "runs"
             )
+            echo(f"{move.name} {verb} in {self._target.name}" + f", with its data on {hosts}" * bool(hosts))
 
     def _moves(self) -> list[Move]:
         return [Move(name, self._source, self._target) for name in self._names]
@@ -103,6 +106,11 @@ class Switch:
             for move in self._moves()
             for each in (*move.obstacles(volumes, self._names), *self._import_obstacles(move))
         ]
+        if obstacles and (halfway := [each.name for each in self._moves() if each.is_halfway()]):
+            obstacles.append(
+                f"An unfinished switch has left {listed(halfway)} stopped in both swarms. To start those "
+                "without an obstacle, name them with --service. Or switch the other way."
+            )
         if obstacles:
             raise FailedPrecondition(
                 f"cannot switch to {self._target.name}, and nothing was changed",
@@ -117,24 +125,19 @@ class Switch:
                     )
 
     def _import_obstacles(self, move: Move) -> Iterator[str]:
-        if self._back or not is_stopped(move.arriving) or (record := record_of(move.arriving)) is None:
+        if self._back or not is_stopped(move.arriving):
             return
-        if record.origin != self._origin(move):
+        if is_outdated(move, self._docker.documents[move.name]):
             yield f"it has changed in {DOCKER} since it was imported. Import it again"
             return
+        started = starting_spec(move.wanted, Record(), move.wanted.replicas, ())
         change = control.PlannedChange(
-            update_service=control.UpdateServiceRequest(ref=move.name, spec=move.wanted)
+            update_service=control.UpdateServiceRequest(ref=move.name, spec=started)
         )
         try:
             self._manager.CheckChanges(control.CheckChangesRequest(changes=[change]))
         except SwarmnetError as error:
             yield f"{error.message}. {error.hint}".rstrip(". ")
-
-    def _origin(self, move: Move) -> str:
-        """Return the fingerprint of Docker's service, with the replicas that this switch carries along."""
-        spec = own_spec(move.arriving if self._back else move.leaving)
-        spec.replicas = move.last_run.replicas
-        return fingerprint(self._docker.documents[move.name], spec)
 
     def _choose_copies(self) -> None:
         for move in self._moves():
@@ -160,8 +163,7 @@ class Switch:
     def _stop(self) -> list[str]:
         self._source, waits = self._from.read(self._names), []
         for move in self._moves():
-            stopped = move.stopped(self._origin(move) if self._back else "")
-            waits += self._update(self._from, self._source, stopped)
+            waits += self._update(self._from, self._source, move.stopped())
             waits += [describe(each, move) for each in move.to_stop()]
         return waits
 

@@ -169,12 +169,12 @@ def init(
         if autolock:  # first, so that a failed join cannot hide the key
             echo()
             print_unlock_key(fetch_unlock_key(local))
+        warn_of_conflicts(session.run_dir, port)  # likewise, and while the swarm is still easy to leave
         if worker is None:
             echo(f"\n{_NO_WORKER}", err=True)
         else:
             echo()
             join_worker(local, worker, answer.node_id, answer.address)
-    warn_of_conflicts(session.run_dir, port)
 
 
 def _print_recovered(answer: local_pb2.InitResponse) -> None:

@@ -28,7 +28,7 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetEr
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network.faults.beside_docker import IMPORTED_LABEL
 from swarmnet.core.orchestrator.constraints import parse_constraint
-from swarmnet.core.orchestrator.modes import is_job, is_single
+from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import local_mounts
 from swarmnet.core.text.timestamps import seconds
 
@@ -76,8 +76,17 @@ class Item:
 def fingerprint(document: Document, spec: types.ServiceSpec) -> str:
     """Return a digest of what an import reads of a Docker service. `spec` is its `own_spec`."""
     own = _own_document(document, spec)
-    own["Mode"] = [spec.mode, is_single(spec)]  # a switch carries the number of replicas along
+    own["Mode"] = [spec.mode]  # a switch carries the number of replicas along
     return sha256(json.dumps(_without_unset(own), sort_keys=True).encode()).hexdigest()[:16]
+
+
+def is_outdated(move: Move, document: Document) -> bool:
+    """Report whether Docker's service, which `move` would stop, has changed since ours was made from it."""
+    record = record_of(move.arriving) or Record()
+    if record.origin != fingerprint(document, own_spec(move.leaving)):
+        return True
+    # Only a single replica becomes stateful.
+    return bool(homes.data_of(move.leaving)) and (record.replicas > 1) != (move.last_run.replicas > 1)
 
 
 def with_spec(document: Document, spec: types.ServiceSpec) -> Document:
@@ -218,7 +227,7 @@ class Planner:
             item.notes.append(f"gets a new subnet, because swarmnet already uses {listed(clashing)}")
             del request.subnets[:], request.details[:]
         if request.attachable:
-            item.notes.append("`docker run` attaches to Docker's network while its engine has that")
+            item.notes.append("`docker run --network` uses Docker's network of that name until that is gone")
 
     def _secret(self, item: Item, document: Document) -> None:
         spec = document["Spec"]
@@ -264,16 +273,22 @@ class Planner:
         own = own_spec(docker.services[item.name].spec)
         spec, origin = self._translate(item, document, own), fingerprint(document, own)
         record = (record_of(existing.spec) if existing else None) or Record()
-        stopped = stopped_spec(spec, replace(record, replicas=spec.replicas, origin=origin))
+        has_ended = homes.is_finished(docker, item.name) or is_job(spec)
+        stopped = stopped_spec(
+            spec, replace(record, replicas=spec.replicas, origin=origin, may_start=has_ended)
+        )
         if existing is None:
             item.action, item.request = "create, stopped", control.CreateServiceRequest(spec=stopped)
-        elif record.origin == origin:
+        elif not is_outdated(Move(item.name, docker, ours), document):
             item.action, stopped = "is imported, and stopped", existing.spec
         else:
             item.action = "update, because it has changed in Docker"
+            item.notes += ["loses any changes that were made while it ran in swarmnet"] * (record.turn > 0)
             item.request = control.UpdateServiceRequest(
                 ref=existing.meta.id, version=existing.meta.version, spec=stopped
             )
+        if stopped.stateful and STATEFUL not in own.labels:
+            item.notes.append(f"becomes stateful; in a stack file, add {STATEFUL}: 'true' to deploy.labels")
         planned = types.Service(meta=types.Meta(id="planned"), spec=stopped)
         imported = replace(ours, nodes=self._labelled_workers, services={item.name: planned})
         item.notes += self._service_notes(Move(item.name, docker, imported), document)
@@ -300,14 +315,12 @@ class Planner:
             file.id = file.name
         spec.constraints[:] = [self._constraint(item, each) for each in spec.constraints]
         writes = any(not each.read_only for each in local_mounts(spec))
-        if is_single(spec) and writes and STATEFUL not in own.labels:
+        is_single = spec.mode == types.SERVICE_MODE_REPLICATED and spec.replicas <= 1  # 0 during a backup
+        if is_single and writes and STATEFUL not in own.labels:
             if types.UPDATE_ORDER_START_FIRST in (spec.update.order, spec.rollback.order):
                 item.notes.append("is not made stateful, because its order is start-first")
             else:
                 spec.stateful = True
-                item.notes.append(
-                    f"becomes stateful; in a stack file, add {STATEFUL}: 'true' to deploy.labels"
-                )
         return spec
 
     def _constraint(self, item: Item, text: str) -> str:
@@ -324,8 +337,12 @@ class Planner:
         if homes.is_finished(move.source, move.name) or is_job(spec):
             yield "runs to completion, so a switch does not start it; `swarmnet stack deploy` does"
             return
-        if move.homes:
-            yield f"data: {', '.join(homes.data_of(spec))} on {listed({host for _, host in move.homes})}"
+        if move.is_halfway():
+            yield "runs in neither swarm: a switch is unfinished. Repeat that, or switch the other way"
+        if used := {host for _, host in move.homes}:
+            yield f"data: {', '.join(homes.data_of(spec))} on {listed(used)}"
+        if unused := move.hosts_with_copies() - used:
+            yield f"copies that Docker is not using: on {listed(unused)}"
         if homes.has_data_per_slot(spec) and move.shares_hosts():
             yield "cannot switch back: Docker cannot be told on which host each slot's data is"
         if spec.endpoint.ports:
@@ -336,7 +353,8 @@ class Planner:
         if others := cut_off(document, self._theirs.services, self._chosen):
             yield f"once switched, it cannot reach or be reached by name from {listed(others)}"
         yield from _mount_notes(spec)
-        yield from (f"a switch would refuse: {each}" for each in move.placement_obstacles())
+        obstacles = (*move.stop_obstacles(), *move.placement_obstacles())
+        yield from (f"a switch would refuse: {each}" for each in obstacles)
 
 
 def _mount_notes(spec: types.ServiceSpec) -> Iterator[str]:

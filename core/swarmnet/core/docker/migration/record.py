@@ -8,6 +8,7 @@ Each arrow is one update of the service, in either swarm, so a switch can be kil
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
@@ -31,11 +32,13 @@ class Record:
     homes: list[tuple[int, str]] = field(default_factory=list)
     """The slots that have data, each with the host on which it last ran."""
     origin: str = ""
-    """In swarmnet: the fingerprint of the Docker service that this one stands for."""
+    """The fingerprint that Docker's service had when swarmnet's was made from it."""
     ports: list[dict[str, Any]] = field(default_factory=list)
     """In swarmnet, whose routing mesh holds a port even without tasks. Docker's releases it."""
     constraints: list[str] = field(default_factory=list)
     """The constraints that the migration has added."""
+    may_start: bool = False
+    """True if Docker's tasks are known to have ended, so that swarmnet's can start."""
 
 
 def record_of(spec: types.ServiceSpec) -> Record | None:
@@ -52,8 +55,30 @@ def record_of(spec: types.ServiceSpec) -> Record | None:
 
 
 def is_stopped(spec: types.ServiceSpec) -> bool:
-    has_no_tasks = spec.replicas == 0 if spec.mode in REPLICATED else _NOWHERE in spec.constraints
-    return LABEL in spec.labels and has_no_tasks
+    return LABEL in spec.labels and not _has_tasks(spec)
+
+
+def _has_tasks(spec: types.ServiceSpec) -> bool:
+    return spec.replicas > 0 if spec.mode in REPLICATED else _NOWHERE not in spec.constraints
+
+
+def check_start(before: types.ServiceSpec, after: types.ServiceSpec) -> None:
+    """Raise FailedPrecondition if anything but a switch starts a service that Docker may be running."""
+    if not is_stopped(before) or not _has_tasks(after):
+        return
+    if not any(record and record.may_start for record in map(record_of, (before, after))):
+        raise FailedPrecondition(
+            f"service {before.name} is stopped for a migration, and Docker may be running it",
+            hint=f"Start it with `swarmnet migrate switch --service {shlex.quote(before.name)}`, or switch "
+            "its stack. If Docker no longer runs it, first run "
+            f"`swarmnet service update --label-rm {LABEL} {shlex.quote(before.name)}`.",
+        )
+
+
+def as_started(spec: types.ServiceSpec) -> types.ServiceSpec:
+    """Return a stopped spec as a switch would start it, for the managers to check."""
+    record = record_of(spec) or Record()
+    return starting_spec(spec, record, record.replicas, ())
 
 
 def own_spec(spec: types.ServiceSpec) -> types.ServiceSpec:
@@ -81,7 +106,7 @@ def starting_spec(
 ) -> types.ServiceSpec:
     starting = own_spec(spec)
     starting.replicas = replicas
-    return _labelled(starting, replace(record, ports=[]), constraints)
+    return _labelled(starting, replace(record, ports=[], may_start=True), constraints)
 
 
 def _labelled(spec: types.ServiceSpec, record: Record, constraints: Sequence[str]) -> types.ServiceSpec:

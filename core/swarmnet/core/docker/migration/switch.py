@@ -19,6 +19,7 @@ from swarmnet.core.docker.migration.record import (
 )
 from swarmnet.core.docker.migration.swarms import DOCKER, Swarm, is_ready, listed
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
+from swarmnet.core.orchestrator.storage import writable_mounts
 from swarmnet.core.orchestrator.task_display import state_name, task_name
 from swarmnet.core.orchestrator.tasks import is_placed, is_running, is_wanted
 
@@ -67,9 +68,11 @@ class Move:
     def homes(self) -> list[tuple[int, str]]:
         return homes.renumbered(self.last_run.homes, self.wanted)
 
-    def stopped(self, origin: str) -> types.ServiceSpec:
+    def stopped(self) -> types.ServiceSpec:
         """Return the source's stopped spec. Ask until its tasks are gone: one may just have moved."""
         if not is_stopped(self.leaving):
+            # The stopped side keeps the origin, because a running service has no record.
+            origin = (record_of(self.arriving) or Record()).origin
             return stopped_spec(self.leaving, replace(self.last_run, origin=origin))
         record = record_of(self.leaving)
         assert record is not None
@@ -82,7 +85,23 @@ class Move:
         )
 
     def to_stop(self) -> list[types.Task]:
-        return homes.active_tasks(self.source, self.name)
+        """Return the tasks to wait for. Either swarm would replace a dead node's task that has no data."""
+        tasks = homes.active_tasks(self.source, self.name)
+        if self.leaving.stateful or self.arriving.stateful or writable_mounts(self.leaving):
+            return tasks
+        return [each for each in tasks if not self.is_out_of_reach(each)]
+
+    def is_out_of_reach(self, task: types.Task) -> bool:
+        node = self.source.nodes_by_id.get(task.node_id)
+        return is_placed(task) and node is not None and not is_ready(node)
+
+    def is_halfway(self) -> bool:
+        """Report whether an unfinished switch has left the service stopped in both swarms."""
+        return is_stopped(self.leaving) and is_stopped(self.arriving)
+
+    def hosts_with_copies(self) -> set[str]:
+        """Return the hosts on which swarmnet's workers see a volume of the first slot."""
+        return {host for host in self.target.hosts if self._copies(1, host)}
 
     def choices(self) -> Iterator[tuple[str, types.Node, str]]:
         """Yield each slot that must be sent to its copy, with that node and one of its volumes."""
@@ -151,13 +170,7 @@ class Move:
 
     def obstacles(self, volumes: Sequence[Volume], moving: Sequence[str]) -> Iterator[str]:
         """Yield the reasons not to begin. `moving` names all the services of the switch."""
-        for task in self.to_stop():
-            node = self.source.nodes_by_id.get(task.node_id)
-            if is_placed(task) and node is not None and not is_ready(node):
-                yield (
-                    f"{node.hostname} is down in {self.source.name}, so its task may still run. Bring the "
-                    "node back. If its host is off for good, and its data can be given up, use `node rm`"
-                )
+        yield from self.stop_obstacles()
         if is_job(self.leaving):
             yield f"the job still runs in {self.source.name}. Wait until it has finished"
         elif self.leaving.mode != self.arriving.mode:
@@ -168,9 +181,29 @@ class Move:
             yield from self.placement_obstacles()
             yield from self._volume_obstacles(volumes, moving)
 
+    def stop_obstacles(self) -> Iterator[str]:
+        for task in filter(self.is_out_of_reach, self.to_stop()):
+            yield (
+                f"{self.source.host(task)} is down in {self.source.name}, so its task may still run. Bring "
+                "the node back. If its host is off for good, and its data can be given up, use `node rm` in "
+                f"{self.source.name}"
+            )
+
     def placement_obstacles(self) -> Iterator[str]:
         yield from self._host_obstacles()
         yield from self._slot_obstacles()
+        yield from self._scaled_away_obstacles()
+
+    def _scaled_away_obstacles(self) -> Iterator[str]:
+        """Check a service that may have moved before it was scaled to zero. Ours would resume its copy."""
+        has_run_here = (record_of(self.arriving) or Record()).turn > 0
+        if has_run_here and not is_stopped(self.leaving) and self.wanted.mode in REPLICATED:
+            hosts = self.hosts_with_copies()
+            if not self.wanted.replicas and len(hosts) > 1:
+                yield (
+                    f"it has no replicas, so {self.source.name} no longer knows whether it last used the "
+                    f"data on {listed(hosts)}. Scale it up on the right host, or remove the obsolete volumes"
+                )
 
     def _rival_obstacles(self) -> Iterator[str]:
         """Check a target that somebody else has started, and that stays as it is."""
@@ -227,7 +260,10 @@ class Move:
                 continue
             for name in homes.volumes_of(self.wanted, slot, self.target.hosts[host]):
                 if (volume := in_engines.get((host, name))) is None:
-                    yield f"the worker on {host} finds no volume {name} in Docker. See `swarmnet volume ls`"
+                    yield (
+                        f"the worker on {host} lists no volume {name}. Check that it and its engine are "
+                        "running. If the volume is gone, restore it there"
+                    )
                 elif self.arriving.stateful and (writers := _other_writers(volume, moving)):
                     yield (
                         f"it is stateful, and would wait for {listed(writers)}, which writes to {name} on "
@@ -246,4 +282,6 @@ def _other_writers(volume: Volume, moving: Sequence[str]) -> list[str]:
 
 def describe(task: types.Task, move: Move) -> str:
     name = task_name(move.name, task.slot, task.node_id)
+    if move.is_out_of_reach(task):
+        return f"{name} may still run on {move.source.host(task)}, which is down"
     return f"{name} is {state_name(task.state).lower()} on {move.source.host(task) or 'no node'}"

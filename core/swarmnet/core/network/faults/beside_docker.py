@@ -51,7 +51,8 @@ class DockerSwarm:
                 "an unencrypted network of swarmnet can break one of Docker's, and the reverse"
             )
             fix = (
-                "Encrypt every network, or leave this swarm and create it again with "
+                "Encrypt every network, or create the swarm again while it is empty: run "
+                "`swarmnet swarm leave` with --worker and with `--manager --force`, and then "
                 f"`swarmnet swarm init --data-path-port {other}`. See docs/beside-docker.md."
             )
             found.append(Conflict(message, fix, is_certain=self.is_manager))

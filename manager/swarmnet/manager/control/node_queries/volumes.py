@@ -35,6 +35,8 @@ class VolumeHandlers(HandlerGroup):
             answer = answers.get(node.meta.id, dispatcher.Answer())
             if answer.error:
                 response.warnings.append(f"no response from node {node.hostname}: {answer.error}")
+            elif _has_silent_engine(node):
+                response.warnings.append(f"no response from the Docker engine of node {node.hostname}")
             response.volumes.extend(
                 _describe(state, node, answer.volumes.volumes, copies, with_left=with_left)
             )
@@ -119,3 +121,9 @@ def target_node_ids(state: State, named: Sequence[str]) -> list[str]:
 
 def _volumes_of(spec: types.ServiceSpec) -> list[str]:
     return [each.source for each in spec.mounts if each.type == types.MOUNT_TYPE_VOLUME]
+
+
+def _has_silent_engine(node: types.Node) -> bool:
+    """Report whether a worker remembers volumes of an engine that does not answer."""
+    has_volumes = any(each.docker for each in node.capabilities.volumes.copies)
+    return has_volumes and "docker" not in node.capabilities.executors
