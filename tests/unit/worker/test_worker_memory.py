@@ -81,7 +81,7 @@ def test_freed_memory_is_unreadable_only_with_wiping(wiping: bool) -> None:
 @pytest.mark.parametrize("flags", ["-E -c", "-I -c", "-X utf8 -sEc"])
 def test_isolated_interpreter_wipes_and_stays_isolated(flags, tmp_path):
     (tmp_path / "ctypes.py").write_text("raise SystemExit('PYTHONPATH was used')")
-    code = f"from swarmnet.worker import memory; memory.enable_memory_wiping(){_READ_FREED}"
+    code = f"from swarmnet.worker.system import memory; memory.enable_memory_wiping(){_READ_FREED}"
     argv = [sys.executable, *flags.split(), code + "print(memory.sys.argv[1:])", "-E"]
     assert subprocess.check_output(argv, env={"PYTHONPATH": str(tmp_path)}) == b"False\n['-E']\n"
 
