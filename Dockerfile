@@ -15,6 +15,8 @@ COPY worker worker
 COPY cli cli
 # Set to 1 to skip compiling, for a quicker build.
 ARG HATCH_BUILD_NO_HOOKS
+# An npm mirror for the dashboard's libraries.
+ARG NPM_CONFIG_REGISTRY
 RUN UV_PROJECT_ENVIRONMENT=/opt/swarmnet /opt/uv/bin/uv sync --frozen --no-dev --no-editable --compile-bytecode
 
 FROM debian:12-slim

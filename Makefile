@@ -14,6 +14,7 @@ TEST_PACKAGES := bindfs busybox-static chromium-headless-shell containernetworki
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 SUITE = $(BIN)/python -m tests.suites $@ $(ARGS)
 UML := .venv/uml
+DASHBOARD_LIBRARIES := cli/swarmnet/cli/dashboard/libraries
 # An environment with the compiled wheel. Benchmarks use it; BENCH_VENV=.venv measures the sources instead.
 PACKAGED := out/packaged
 BENCH_VENV := $(PACKAGED)
@@ -235,7 +236,7 @@ test-docker-tools: setup $(TOOLS)/python $(TOOLS)/docker-13 $(TOOLS)/conda
 	$(SUITE)
 
 # --- the product
-product: .venv/.lab-packages .venv/.product
+product: .venv/.lab-packages .venv/.product $(DASHBOARD_LIBRARIES)/versions.txt
 	@$(BIN)/python -m compileall -q $(ROOTS)
 	$(PREPARE_KERNEL)
 
@@ -375,7 +376,7 @@ golden: .venv/.synced
 proto: .venv/.synced
 	$(BIN)/python proto/generate.py
 
-# The built page is committed. built.sha256 covers the sources and the page, so `make check` detects a stale build.
+# The built page is committed, without its libraries. built.sha256 covers the sources and the page, so `make check` detects a stale build.
 dashboard:
 	@command -v npm >/dev/null || $(INSTALL) nodejs npm
 	cd cli/dashboard
@@ -386,4 +387,4 @@ dashboard:
 	sha256sum package.json package-lock.json tsconfig.json src/* $$PAGE/* >built.sha256
 
 clean:
-	rm -rf out .venv .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+	rm -rf out .venv .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis $(DASHBOARD_LIBRARIES)*

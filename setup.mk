@@ -3,7 +3,7 @@ setup: bytecode .venv/bin/promtool .venv/bin/cnitool .venv/rsyslog $(UML) .venv/
 	@$(PREPARE_KERNEL)
 
 # A lab starts many processes at once, and in user-mode-linux compiling is slow. pytest compiles test_*.py itself.
-bytecode: .venv/.synced
+bytecode: .venv/.synced $(DASHBOARD_LIBRARIES)/versions.txt
 	@$(BIN)/python -m compileall -q -x '/test_[^/]*$$' $(ROOTS) bench tests
 
 .venv/.uv:
@@ -38,6 +38,11 @@ bytecode: .venv/.synced
 .venv/.synced: .venv/.uv pyproject.toml uv.lock
 	@$(BIN)/uv sync --frozen --quiet --compile-bytecode
 	touch $@
+
+# The build in `uv sync` would download these too, but uv caches that build and hides its output.
+$(DASHBOARD_LIBRARIES)/versions.txt: cli/dashboard/package-lock.json | .venv/.uv
+	@$(BIN)/uv run --quiet --python $(BIN)/python --script cli/dashboard/fetch_libraries.py ||
+	  echo 'Everything but `swarmnet dashboard` works. To try again: make product' >&2
 
 compiled: $(PACKAGED)/.synced
 

@@ -94,7 +94,7 @@ def list_libraries(prefix: Path) -> Iterator[Component]:
 
 
 def list_dashboard() -> Iterator[Component]:
-    """Yield the npm packages that are bundled into the dashboard's page."""
+    """Yield the npm packages that the dashboard's page loads."""
     lock = json.loads((Path(__file__).parents[1] / "cli/dashboard/package-lock.json").read_text())
     for path, each in lock["packages"].items():
         if path and not each.get("dev"):

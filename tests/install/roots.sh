@@ -22,10 +22,10 @@ make_root() {
 	echo "deb mirror+file:///etc/apt/mirrors/debian.list $1 main" >"$root/etc/apt/sources.list"
 }
 
-# copy_host_settings: copy this machine's certificates and its apt, pip and DNS settings into $root.
+# copy_host_settings: copy this machine's certificates and its apt, pip, npm and DNS settings into $root.
 copy_host_settings() {
 	[ -e "$root/etc/hosts" ] || echo '127.0.0.1 localhost' >"$root/etc/hosts" # normally written by Debian's installer
-	for each in /etc/ssl/certs /etc/pip.conf /etc/resolv.conf /etc/apt/apt.conf.d; do
+	for each in /etc/ssl/certs /etc/pip.conf /etc/npmrc /etc/resolv.conf /etc/apt/apt.conf.d; do
 		[ ! -e "$each" ] || { rm -rf "${root:?}$each"; cp -rL "$each" "$root$each"; }
 	done
 }

@@ -27,16 +27,19 @@ from swarmnet.core.secret import SecretBytes
 
 ADDRESS: Final = "127.0.0.1"
 PAGE: Final = files("swarmnet.cli.dashboard") / "page"
+LIBRARIES: Final = files("swarmnet.cli.dashboard") / "libraries"
 _TYPES: Final = {
     "html": "text/html; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
     "css": "text/css; charset=utf-8",
     "svg": "image/svg+xml",
     "json": "application/json",
+    "txt": "text/plain; charset=utf-8",
 }
 _ALLOWED_HOSTS: Final = ("127.0.0.1", "localhost")
 _HEADERS: Final = {
-    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
+    "Content-Security-Policy": "default-src 'none'; script-src 'self' "
+    "'sha256-+T3vPiUI7IL3pa3NmJh72begdt6fUmAjPRCZZW8eHEM='; style-src 'self'; "  # the hash of the import map
     "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "Cache-Control": "no-store",
     "Cross-Origin-Opener-Policy": "same-origin",
@@ -61,7 +64,13 @@ class Server(ThreadingHTTPServer):
         self.token = token
         self.stream = stream
         self.tail = tail
-        self.page = {f"/{each.name}": each.read_bytes() for each in PAGE.iterdir()}
+        if not LIBRARIES.is_dir():
+            raise FailedPrecondition(
+                "the dashboard's libraries are missing, because swarmnet's build could not download them",
+                hint="Run `make product` in swarmnet's sources, or build and install the wheel again. "
+                "To use an npm mirror, set NPM_CONFIG_REGISTRY to its URL.",
+            )
+        self.page = {f"/{each.name}": each.read_bytes() for each in (*PAGE.iterdir(), *LIBRARIES.iterdir())}
         try:
             super().__init__((ADDRESS, port), _Handler)
         except OSError as error:

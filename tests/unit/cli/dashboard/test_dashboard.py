@@ -33,7 +33,7 @@ from swarmnet.cli.dashboard.tunnels import incomplete_networks, with_details
 from swarmnet.cli.dashboard.view import View, view
 from swarmnet.client.client import Client
 from swarmnet.client.control import A, Q, Rpc
-from swarmnet.core.errors import Unavailable
+from swarmnet.core.errors import FailedPrecondition, Unavailable
 from swarmnet.core.network.paths.tunnel_totals import sums_of
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import stamp
@@ -361,6 +361,13 @@ def test_page_has_a_strict_csp_and_only_its_files_are_served(server: Server) -> 
     for path in ("/../server.py", "/%2e%2e/server.py", "//etc/passwd", "/page"):
         with get(server, path) as answer:
             assert answer.status == 404
+
+
+def test_missing_libraries_are_explained(monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr("swarmnet.cli.dashboard.server.LIBRARIES", tmp_path / "libraries")
+    with pytest.raises(FailedPrecondition, match="libraries are missing") as raised:
+        Server(0, SecretBytes(TOKEN.encode()), Stream(lambda _: None), TAILS.get)
+    assert "make product" in raised.value.hint
 
 
 # --- the reader
