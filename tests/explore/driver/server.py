@@ -2,7 +2,7 @@
 
 It answers each TCP segment or UDP datagram with its ID, its port, the client's address and the request.
 The datagram `crash` ends it, and `hang` makes a task write to a file that the journal has sent.
-`greet` makes it write to all of its TCP clients.
+`greet` makes it write to the TCP clients that it has answered. Others would take that for their answer.
 Tasks get this text as an argument, since they cannot see the repository.
 A task reports its phases to phases.py. After its stop signal it serves for a moment, and says so in replies.
 """
@@ -16,7 +16,7 @@ import struct
 import sys
 import time
 
-listeners, datagrams, clients = [], [], {}
+listeners, datagrams, clients, answered = [], [], {}, set()
 is_task, state, since = "SLOT" in os.environ, "starting", time.monotonic()
 
 
@@ -54,7 +54,7 @@ def serve(sock):
         request, peer = sock.recvfrom(9999)
         if request == b"crash":
             sys.exit(1)
-        for client in clients if request == b"greet" else ():
+        for client in answered if request == b"greet" else ():
             with contextlib.suppress(OSError):
                 client.send(b"hello")
         if request == b"hang":
@@ -62,6 +62,7 @@ def serve(sock):
         sock.sendto(reply(sock, peer, request), peer)
     elif request := sock.recv(9999):
         sock.send(reply(sock, clients[sock], request))
+        answered.add(sock)
     else:
         raise ConnectionResetError
 
@@ -88,4 +89,5 @@ while True:
             serve(ready)
         except OSError:
             if clients.pop(ready, None):
+                answered.discard(ready)
                 ready.close()
