@@ -13,7 +13,7 @@ import pytest
 
 ROOT: Final = Path(__file__).parents[2]
 FIGURES: Final = {
-    "availability": 101,
+    "availability": 107,
     "balancer": 3,
     "baseline": 2,
     "busy": 11,
