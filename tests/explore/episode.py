@@ -71,6 +71,7 @@ INVARIANTS: Final = (
     bystanders.bystanders_keep_connecting,
     addresses.fixed_addresses_reach_the_current_task,
     bystanders.bystanders_keep_resolving,
+    bystanders.lossy_links_lose_only_their_share,
     bystanders.lasting_losses_show_in_status,
     bystanders.ended_endpoints_stay_gone,
     balancing.only_serving_tasks_are_chosen,

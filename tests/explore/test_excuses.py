@@ -19,6 +19,7 @@ from tests.explore.model.excuses import TABLE, Pace
 from tests.explore.model.exemptions import EXEMPTIONS
 from tests.explore.model.history import Round, mtu_range
 from tests.explore.model.judge import Judge, Reading, Result, is_informed, unreported_losses
+from tests.explore.model.lossy_links import excess_losses
 from tests.explore.model.names import Reply, all_lookups
 from tests.explore.model.routes import all_routes
 from tests.explore.model.state import ATTACHED, OUTSIDE, Endpoint, Kind, Model, Network, Placement, Setup
@@ -129,12 +130,14 @@ def test_a_delay_of_50_ms_excuses_nothing(host):
         (CUT, [], VIRTUAL, [13, 18]),
         (f"kill w3 worker; {CUT}", [], VIRTUAL, [13, 18, 30, 52]),
         ("partition w3 w1,w2 both; wait 40; heal", [], ON_W2, [13, 18, 30, 52]),
-        (OFF, [ENDED], VIRTUAL, [13, 18]),
+        (OFF, [ENDED], VIRTUAL, [13]),
         ("shutdown w1", [ENDED], VIRTUAL, []),
         ("kill w1 worker", [], VIRTUAL, []),
         ("narrow w1 1300", [], ON_W1, []),
         ("impair w1 all 0.1 0; wait 10; heal", [], ON_W1, [13, 18]),
-        ("flush w3 nftables", [], "10.133.0.31", [13, 18, 30]),
+        ("flush w3 nftables", [], "10.133.0.31", [13]),
+        ("flush w3 iptables", [], "10.133.0.31", [13, 18, 30]),
+        ("flush w3 ipsec-states", [], "10.133.0.31", []),
         ("flush w3 nftables", [], ON_W1, []),
         ("service update sa --replicas=1", [ENDED], VIRTUAL, []),
         ("task crash sa 0", [ENDED], VIRTUAL, [13]),
@@ -145,6 +148,23 @@ def test_a_delay_of_50_ms_excuses_nothing(host):
 def test_a_loss_is_excused_only_on_its_paths_and_for_its_time(lines, lives, address, excused):
     round_ = round_of(lines, *lives)
     assert [at for at in (9, 13, 18, 30, 52, 65) if accepts(round_, address, at)] == excused
+
+
+@pytest.mark.parametrize(
+    ("lines", "sent", "lost", "found"),
+    [
+        ("impair w1 all 0.1 0", 100, 40, 0),
+        ("impair w1 all 0.1 0", 100, 70, 1),
+        ("impair w1 all 0.1 0", 3, 3, 0),
+        ("impair w1 all 0.1 0", 20, 20, 1),
+        ("impair w1 all 0.5 0", 100, 95, 0),
+        ("impair w1 all 0.1 0; partition w1 w3 both", 100, 100, 0),
+    ],
+)
+def test_a_lossy_link_excuses_only_the_share_that_it_loses(lines, sent, lost, found):
+    round_ = round_of(f"{lines}; wait 10; heal")
+    replies = [None] * lost + ["a1 80 10.0.0.3"] * (sent - lost)
+    assert len(list(excess_losses(connect(round_, ON_W1, 13, each) for each in replies))) == found
 
 
 def test_a_dead_backend_stays_avoided_when_its_node_is_marked_down():

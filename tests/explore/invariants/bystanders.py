@@ -9,6 +9,7 @@ from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.excuses import NEWS_S, Harm, Path
 from tests.explore.model.history import process_on
 from tests.explore.model.judge import is_informed, unreported_losses
+from tests.explore.model.lossy_links import excess_losses
 from tests.explore.model.names import Lookup
 from tests.explore.model.routes import Route
 
@@ -35,6 +36,10 @@ def _mistakes(evidence: Evidence, kind: type) -> Iterator[str]:
             steps = [each for each in evidence.round.steps if each.line and each.began <= probe.sent_at]
             since = "".join(f", {probe.sent_at - e.began:.1f} s after `{e.line[:50]}`" for e in steps[-1:])
             yield f"{_clock(probe.sent_at)} {probe.target}: {ruling.mistake}{error}{since}"
+
+
+def lossy_links_lose_only_their_share(evidence: Evidence) -> Iterator[str]:
+    return excess_losses((probe.result(), ruling) for probe, ruling in evidence.rulings().items())
 
 
 def lasting_losses_show_in_status(evidence: Evidence) -> Iterator[str]:

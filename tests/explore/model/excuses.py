@@ -117,7 +117,7 @@ def beside_cut(cause: Cause, path: Path) -> bool:
 
 
 def through_host_rules(cause: Cause, path: Path) -> bool:
-    return on_host(cause, path) and bool(path.via or path.encrypted or not path.overlay)
+    return on_host(cause, path) and bool(path.via or not path.overlay)
 
 
 def balanced_on_host(cause: Cause, path: Path) -> bool:
@@ -171,6 +171,10 @@ def verb(*verbs: str) -> Callable[[Cause], bool]:
     return lambda cause: cause.line.startswith(verbs)
 
 
+def flushes(*parts: str) -> Callable[[Cause], bool]:
+    return lambda cause: cause.line.startswith("flush") and cause.line.endswith(parts)
+
+
 def of_worker(cause: Cause) -> bool:
     return cause.fault.daemon == "worker"
 
@@ -204,15 +208,20 @@ class Row:
     """How soon after the cause's start `status` must report a loss that goes on."""
     is_bypassed: bool = False
     """True if the swarm must work around the cause, so that `after_s` counts from its start."""
+    is_partial: bool = False
+    """True if only the share of probes may fail that the fault's loss explains (`lossy_links.py`)."""
 
 
 _DEAD: Final = Harm.LOSS | Harm.HIDDEN
 _NO_DNS: Final = Harm.DNS_WAITS | Harm.DNS_FAILS
 _OFF_NETWORK: Final = _DEAD | Harm.RESET | _NO_DNS
 _AWAY: Final = Kind.STOPPED, Kind.RESTARTING, Kind.PAUSED
+_REPAIR_S: Final = 30 + NEWS_S
+_STOPS_TUNNELS: Final = flushes("iptables", "ipsec-states", "ipsec-policies", "admission")
 _BALANCING: Final = "network-reference.md#load-balancing"
 _DETECTION: Final = "cluster.md#worker-failure-detection"
 _FAILURES: Final = "concepts.md#failures"
+_FLUSHES: Final = "security.md#firewall-flushes"
 _PROBES: Final = "underlay-reference.md#probes"
 _RESTARTS: Final = "recovery.md#tasks-without-a-leader"
 _WAIT: Final = "cluster-reference.md#node-wait"
@@ -270,15 +279,19 @@ TABLE: Final = (
         "recovery.md#restore", verb("swarm restore")),
     Row("engine down", (Change.ENGINE_DOWN,), Harm.LOSS | _NO_DNS, through_engine, APPLIED, "docker.md"),
 
-    # Hosts. The benchmark bounds only the median after a power loss, so one case gets a dead tunnel's time.
+    # Hosts
     Row("power lost", (Kind.OFF,), _OFF_NETWORK, on_host, APPLIED, "performance.md#availability",
-        lambda cause: not verb("shutdown")(cause), avoided_s=9, shown_s=18),
+        lambda cause: not verb("shutdown")(cause), avoided_s=NEWS_S, shown_s=18),
     Row("host shut down", (Kind.OFF,), _OFF_NETWORK, on_host, APPLIED, "cluster.md#shut-down-a-host",
         verb("shutdown"), avoided_s=BEFOREHAND, shown_s=18),
     Row("host off", (Kind.OFF,), Harm.SILENCE, balanced_on_host, 0, _DETECTION),
-    Row("rules flushed", (Kind.FLUSHED,), Harm.LOSS | Harm.RESET, through_host_rules, 30 + NEWS_S,
-        "network-reference.md#repair", verb("flush")),
-    Row("rules flushed", (Kind.FLUSHED,), Harm.DEMOTED, over_link, 40, _PROBES, verb("flush")),
+    Row("rules flushed", (Kind.FLUSHED,), Harm.LOSS | Harm.RESET, through_host_rules, NEWS_S, _FLUSHES,
+        flushes("nftables")),
+    Row("legacy rules flushed", (Kind.FLUSHED,), Harm.LOSS | Harm.RESET, through_host_rules, _REPAIR_S,
+        _FLUSHES, flushes("iptables")),
+    Row("tunnels flushed", (Kind.FLUSHED,), Harm.LOSS | Harm.RESET, in_esp_of_host, _REPAIR_S,
+        "network-reference.md#repair", _STOPS_TUNNELS),
+    Row("tunnels flushed", (Kind.FLUSHED,), Harm.DEMOTED, over_link, 40, _PROBES, _STOPS_TUNNELS),
     Row("new address", (Kind.FLUSHED,), _OFF_NETWORK | Harm.LAG, on_host, 30,
         "underlay-reference.md#address-changes", lambda cause: not verb("flush")(cause)),
 
@@ -294,7 +307,8 @@ TABLE: Final = (
     Row("tunnels blocked", (Kind.BLOCKED,), Harm.DEMOTED, over_link, 10, _PROBES),
     Row("ESP blocked", (Kind.ESP_BLOCKED,), Harm.LOSS, in_esp_of_host, 2, _PROBES, is_bypassed=True),
     Row("ESP blocked", (Kind.ESP_BLOCKED,), Harm.DEMOTED, over_link, 10, _PROBES, is_bypassed=True),
-    Row("lossy link", (Kind.IMPAIRED,), Harm.LOSS | _NO_DNS, over_link, 1, "labs.md#the-network", is_lossy),
+    Row("lossy link", (Kind.IMPAIRED,), Harm.LOSS | _NO_DNS, over_link, 1, "labs.md#the-network", is_lossy,
+        is_partial=True),
     Row("lossy link", (Kind.IMPAIRED,), Harm.SILENCE, over_link, 0, _DETECTION, stalls_tcp),
     Row("lossy gossip", (Kind.IMPAIRED, Kind.GOSSIP_IMPAIRED, Kind.NARROWED), Harm.DEMOTED, over_link, 10,
         _BALANCING, is_lossy),
