@@ -127,8 +127,10 @@ class Namesake(Action):
         require(model.setup.engine and model.engine is EngineState.UP and not model.outdated)
         require((service := model.services.get(name)) and service.is_pinned and service.has_volume_per_slot)
         require(service.replicas == 1 and ENGINE_HOST in model.eligible(service))
-        CrashTask().expect(model, name, "0")
-        model.previous.pop(name, None)
+        require(name not in model.previous and service.restart_limit is None)  # a crash would pause an update
+        model.changes.lost_tasks[name] += 1
+        model.crashes[service.serial] += 1
+        model.changes.edited.add(name)
 
     def perform(self, swarm: Swarm, name: str) -> dict[str, int]:
         from tests.explore.driver import volumes
