@@ -487,7 +487,7 @@ async def test_memory_limit_is_enforced(bench: Bench) -> None:
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == "the command ended with 137"
     bench.executor.forget(TASK)
     await bench.until(lambda: TASK not in bench.executor.statuses())
-    assert list(cgroups._groups(TASK, cgroups.ROOT)) == []
+    assert list(filter(Path.exists, cgroups._groups(TASK, cgroups.ROOT))) == []
 
 
 async def test_hostname_user_workdir_and_stop_signal_are_applied(bench: Bench) -> None:

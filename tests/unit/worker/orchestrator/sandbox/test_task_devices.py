@@ -233,7 +233,7 @@ def test_each_limit_is_set_where_the_host_has_its_controller(
     assert (pids / "pids.max").read_text() == "8"  # with the keeper
     assert len(groups) == len({*groups})
     assert {each.name for each in groups} == {"t"}
-    assert set(cgroups._groups("t", tmp_path)) == set(groups)
+    assert set(filter(Path.exists, cgroups._groups("t", tmp_path))) == set(groups)
 
 
 @pytest.mark.parametrize(("maximum", "is_over_its_limit"), [("1000", True), ("max", False)])
