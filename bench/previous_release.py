@@ -16,6 +16,8 @@ BASELINE: Final = "0.3.0"
 """The peer of figures without an absolute target. It stays fixed, so that small losses cannot add up."""
 MAX_SLOWDOWN: Final = 1.15
 _SYNC: Final = "sync --frozen --quiet --compile-bytecode --all-extras --python /usr/bin/python3"
+_AS_WHEEL: Final = "--dev --no-editable --reinstall-package swarmnet"
+"""An editable installation would run the sources."""
 
 
 def add_beside(parser: argparse.ArgumentParser, default: str = PREVIOUS) -> None:
@@ -31,9 +33,9 @@ def commit_of(release: str) -> str:
     return found[1] if found else release
 
 
-def is_compiled() -> bool:
-    """Report whether this environment has the compiled wheel, so that a fair peer is compiled too."""
-    return any(Path(sys.prefix).glob("lib/*/site-packages/swarmnet_*__mypyc*.so"))
+def is_compiled(environment: Path = Path(sys.prefix)) -> bool:
+    """Report whether an environment has the compiled wheel. If this one has, a fair peer is compiled too."""
+    return any(environment.glob("lib/*/site-packages/swarmnet_*__mypyc*.so"))
 
 
 def install_release(release: str, *, compiled: bool = False) -> Path:
@@ -46,15 +48,22 @@ def install_release(release: str, *, compiled: bool = False) -> Path:
     name = subprocess.check_output(["git", "rev-parse", "--short", commit], cwd=ROOT, text=True).strip()
     folder = ROOT / "out/upgrade" / (f"{name}-compiled" if compiled else name)
     command = folder / ".venv/bin/swarmnet"
-    if not command.exists():
+
+    def is_installed() -> bool:
+        return command.exists() and (not compiled or is_compiled(folder / ".venv"))
+
+    if not is_installed():
         folder.mkdir(parents=True, exist_ok=True)
         archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=True)
         subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
         uv = str(Path(sys.executable).with_name("uv"))
         variables = os.environ | {"HATCH_BUILD_NO_HOOKS": "0" if compiled else "1"}
-        subprocess.run(
-            [uv, *_SYNC.split(), "--dev" if compiled else "--no-dev"], cwd=folder, env=variables, check=True
-        )
+        options = f"{_SYNC} {_AS_WHEEL if compiled else '--no-dev'}"
+        subprocess.run([uv, *options.split()], cwd=folder, env=variables, check=True)
+        if not is_installed():
+            sys.exit(
+                f"release {release} was installed without its compiled modules; `make setup` installs gcc"
+            )
         # Otherwise each daemon of a lab compiles the sources, which takes minutes in qemu.
         subprocess.run(
             [command.with_name("python"), "-m", "compileall", "-q", *folder.glob("*/swarmnet")], check=True
