@@ -145,7 +145,7 @@ class Setup:
 
 
 def plan_steps(events: Sequence[str], previous: Path | None, compared: Sequence[str]) -> list[str]:
-    """Return the directories and events for availability_events.py."""
+    """Return the directories and events for events.py."""
     before = [
         (previous, each) for each in events if previous and each in compared and each not in _ONLY_CURRENT
     ]

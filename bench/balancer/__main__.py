@@ -6,7 +6,7 @@
     tasks      a worker with 100 tasks, on a network with 100 services, beside a previous release
     drain      connections that fail during scale-downs, an update and a node's drain, beside that release
 
-Each measurement runs balancer_run.py in a new lab on the host kernel. A smoke run has no previous release.
+Each measurement runs run.py in a new lab on the host kernel. A smoke run has no previous release.
 """
 
 from __future__ import annotations

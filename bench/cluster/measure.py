@@ -3,7 +3,7 @@
     python -m bench.cluster [--runs 5] [--kernel host|auto|uml|qemu]... [--beside COMMIT]
 
 Networks are plain on the host kernel and encrypted on the ESP kernel. Each run starts a new lab and executes
-cluster_run.py in it. A smoke run uses only the host kernel.
+run.py in it. A smoke run uses only the host kernel.
 
 With --beside, runs alternate with those of a previous release, and starting a task must be at most 10% slower
 than in that release, and a new service at most 15%.
@@ -46,7 +46,7 @@ TARGET: Final = {
 
 
 def measure(kernel: str, release: Path, *, smoke: bool) -> dict[str, list[float]]:
-    """Run cluster_run.py once in a new lab, and return its samples by case."""
+    """Run run.py once in a new lab, and return its samples by case."""
     lab = "--managers", "3", "--workers", "3", "--kernel", kernel, "--no-join"
     arguments = "plain" if kernel == "host" else "encrypted", *(["--smoke"] if smoke else [])
     return run_in_lab(release, lab, "bench.cluster.run", arguments)

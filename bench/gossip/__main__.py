@@ -3,7 +3,7 @@
     python -m bench.gossip [--quick | --smoke] [--nodes 50 100 200]
                            [--only update idle rate join kill rotation pieces sim]
 
-Each side is one process in its own network namespace (gossip_fleet.py, memberlist/main.go). The sides
+Each side is one process in its own network namespace (fleet.py, memberlist/main.go). The sides
 alternate, so that other load on the machine affects both. A swarmnet node is the worker's gossip transport,
 with its sockets, keys and signatures. A memberlist node uses the LAN defaults, AES-256 and updates of the
 same size, rebroadcast as serf does. Joins, failure detection, rotations and CPU time under load are also

@@ -3,7 +3,7 @@
     python -m bench.keys [--scopes 1000] [--workers 200] [--holders 10] [--streams 1000] [--rounds 5]
 
 One real manager keeps its Raft log on this disk. The workers are simulated in another process
-(keys_workers.py): they use real mutual-TLS streams and acknowledge keys, but program no kernel. Each
+(workers.py): they use real mutual-TLS streams and acknowledge keys, but program no kernel. Each
 network's key goes to `--holders` workers. Other load on the machine affects every figure except the time for
 which the manager's own work blocked its event loop.
 """

@@ -4,7 +4,7 @@
                          [--only idle|writes|reads|failover]
 
 Both clusters run on loopback with mutual TLS, on the same disk, and sync before they acknowledge. One client
-process generates the same load for both (raft_load.py). swarmnet is measured through `swarmnet.client`, which
+process generates the same load for both (load.py). swarmnet is measured through `swarmnet.client`, which
 sends all calls over one stream, and also with one RPC per call ("unary"). The clusters alternate, so that
 other load on the machine affects both.
 """

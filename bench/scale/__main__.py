@@ -4,7 +4,7 @@
                           [--parallelism 500] [--only many|one]
 
 One real manager keeps its Raft log on this disk. The workers are simulated in another process
-(keys_workers.py): they use real mutual-TLS streams and report each task as running immediately. Each service
+(keys/workers.py): they use real mutual-TLS streams and report each task as running immediately. Each service
 has its own network.
 
 A second swarm has as many tasks in one service, on an encrypted network. One node is drained, and then the

@@ -3,8 +3,8 @@
     python -m bench.size [--only ROW] [--tenth]
 
 Three real managers keep their Raft logs on this disk. The workers are simulated in other processes
-(size_workers.py) and use real mutual-TLS streams. A swarm is populated by restoring a generated backup
-(size_state.py). An operation that times out counts as its timeout. Everything shares this machine, so with
+(workers.py) and use real mutual-TLS streams. A swarm is populated by restoring a generated backup
+(state.py). An operation that times out counts as its timeout. Everything shares this machine, so with
 few CPUs the workers slow the managers down.
 """
 

@@ -2,7 +2,7 @@
 
     python -m bench.size.workers FILE
 
-FILE holds their identities (see size_swarm.py). Each worker reports its assignment as applied immediately,
+FILE holds their identities (see swarm.py). Each worker reports its assignment as applied immediately,
 and fails over between managers with swarmnet-worker's own code. The process exits when standard input closes.
 It prints one JSON object per line:
 
