@@ -129,6 +129,8 @@ async def count_losses(swarm: Swarm, at: float) -> tuple[int, int]:
     async for event in stub.Events(request, timeout=60):
         if event.attributes.get("state.new") == "down":
             down.update(each.id for each in event.subjects)
+    nodes = await await_rpc(stub.ListNodes(control.ListNodesRequest(), timeout=60))
+    down -= {each.node.meta.id for each in nodes.nodes if each.node.role == types.ROLE_MANAGER}
     tasks = await await_rpc(stub.ListTasks(control.ListTasksRequest(), timeout=60))
     return len(down), sum(each.state == types.TASK_STATE_ORPHANED for each in tasks.tasks)
 
