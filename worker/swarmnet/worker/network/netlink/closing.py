@@ -5,17 +5,19 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from swarmnet.host.system.libc import CLONE_NEWNET, setns
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 
-_closing: Final = ThreadPoolExecutor(
-    1,
-    thread_name_prefix="netfilter-closing",
-    initializer=lambda: setns(f"/proc/{os.getpid()}/ns/net", CLONE_NEWNET),
-)
+
+def _enter_host() -> None:
+    with suppress(PermissionError):  # no thread of an unprivileged worker has left it
+        setns(f"/proc/{os.getpid()}/ns/net", CLONE_NEWNET)
+
+
+_closing: Final = ThreadPoolExecutor(1, thread_name_prefix="netfilter-closing", initializer=_enter_host)
 """Closing a socket blocks until the kernel has freed all deleted rules and elements.
 
 A thread starts in its creator's namespace, and would keep that alive.

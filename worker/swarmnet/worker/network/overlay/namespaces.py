@@ -261,9 +261,16 @@ def _restoring_namespace() -> Iterator[None]:
     try:
         yield
     finally:
-        if libc.setns(home, CLONE_NEWNET) != 0:
+        # An unprivileged thread may not even enter the namespace that it is in.
+        if libc.setns(home, CLONE_NEWNET) != 0 and not _is_in(home):
             os.abort()
         os.close(home)
+
+
+def _is_in(namespace: int) -> bool:
+    with suppress(OSError):
+        return os.path.samestat(os.fstat(namespace), os.stat("/proc/thread-self/ns/net"))
+    return False
 
 
 def allow_ipv6(links: Iterable[str]) -> None:
