@@ -14,6 +14,7 @@ from tests.explore import plan as plans
 from tests.explore.driver.journal import Journal
 from tests.explore.driver.prober import SECRET
 from tests.explore.driver.wire import Wire
+from tests.explore.model.access import may_enter
 from tests.explore.model.history import Round, Step, mtu_range
 from tests.explore.model.slots import (
     Run,
@@ -24,7 +25,7 @@ from tests.explore.model.slots import (
     serves_throughout,
     successions,
 )
-from tests.explore.model.state import Endpoint, Model, Network, Placement, Setup
+from tests.explore.model.state import Endpoint, Model, Network, Placement, Port, Setup
 from tests.explore.plan import CHECK, Plan
 from tests.explore.shrink import shrink
 from tests.support.waiting import eventually
@@ -260,6 +261,13 @@ def test_mtu_may_follow_only_an_active_host_and_only_for_a_while():
     assert mtu_range(steps_of(*dip), Network(), "w1") == range(1250, 1451)
     assert mtu_range(steps_of(*dip, "wait 200"), Network(), "w1") == range(1450, 1451)
     assert (mtu_range(drained, Network(), "w1")[0], mtu_range(drained, Network(), "w2")[0]) == (1450, 1250)
+
+
+@pytest.mark.parametrize(("source", "admitted"), [("10.133.0.16/28", False), ("10.133.0.93", True)])
+def test_a_ports_sources_see_a_task_at_its_hosts_new_address(source, admitted):
+    model = plans.after(Model(Setup(managers=3, soak=True)), "readdress w3")
+    client = Endpoint("a1", "sa.1", "sa", "w3", {})
+    assert may_enter(model, "sb", Port(source=source), client, "w1") is admitted
 
 
 def test_shrinking_keeps_only_the_lines_that_the_failure_needs():

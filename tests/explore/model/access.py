@@ -95,7 +95,7 @@ def may_enter(model: Model, publisher: str, port: Port, client: Endpoint, host: 
         return True
     if client.host == host:  # a task counts as its egress address, which no list has
         return not client.owner
-    return within(host_address(client.host) if client.owner else client.addresses[""][0], port.source)
+    return within(model.address(client.host) if client.owner else client.addresses[""][0], port.source)
 
 
 def _covers(ports: str, port: int, protocol: str) -> bool:
