@@ -27,7 +27,7 @@ from tests.explore.episode import Episode, save_state
 from tests.explore.model.state import Setup
 from tests.faults.soak import figures, footprint, history, trend
 from tests.faults.soak.fixed_plans import OPENING, closing
-from tests.faults.soak.footprint import DESCRIPTORS, PROCESSES, SURPLUS, Footprint
+from tests.faults.soak.footprint import DESCRIPTORS, FILES, PROCESSES, SURPLUS, Footprint
 from tests.faults.soak.load import Actor, Clients, Objects, acting, manager_sockets
 from tests.faults.soak.viewers import Viewers
 
@@ -197,6 +197,8 @@ class Experiment:
             text = f"{host}: {what}: {before.get((host, what), 0)}, now {now}"
             if what in (DESCRIPTORS, SURPLUS):
                 text += f"\n{footprint.connections(self._lab, host)}"
+            if what == FILES:
+                text += "".join(f"\n{e}" for e in footprint.counted_files(self._lab, self._lab.host(host)))
             if what == PROCESSES:
                 text += f"\n{footprint.running()}"
             self._failures.append(Failure(figures.GROWN, text))

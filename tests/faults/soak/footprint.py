@@ -30,6 +30,9 @@ POOLS: Final = {THREADS: 8, UDP_SOCKETS: 32}
 """The pools that fill on demand and never shrink: a daemon's threads, and a worker's sockets for DNS."""
 PROCESSES: Final = "processes"
 DESCRIPTORS: Final = "descriptors"
+FILES: Final = "files and folders"
+_MADE_AT_FIRST_USE: Final = ("paths.json", "open-egress.json")
+"""Records that a worker rewrites and never removes. The seed decides in which cycle it first needs them."""
 SURPLUS: Final = "surplus connections to managers"
 """A worker needs one connection for its session, and a follower needs one to the leader."""
 MEMORY: Final = "memory"
@@ -67,8 +70,14 @@ def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
     yield "firewall rules", _lines(lab, host, _RULES)
     yield "links, routes and neighbours", _lines(lab, host, _LINKS)
     yield "mounts", len(Path("/proc", str(host.pid), "mountinfo").read_text().splitlines())
+    yield FILES, len(counted_files(lab, host))
+
+
+def counted_files(lab: Lab, host: Host) -> list[Path]:
+    """Return the host's files and folders whose number must not grow."""
+    records = {lab.run_dir(host.name) / each for each in _MADE_AT_FIRST_USE}
     # A worker keeps the flows of its last 256 former networks, one file for each.
-    yield "files and folders", sum(each.parent.name != "flows" for each in _files_of(lab, host))
+    return sorted(e for e in _files_of(lab, host) if e not in records and e.parent.name != "flows")
 
 
 def _files_of(lab: Lab, host: Host) -> list[Path]:
