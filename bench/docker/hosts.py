@@ -37,6 +37,9 @@ class MeteredHost:
         self._memory = ROOT / ("memory" if self._is_hybrid else "") / name
         if not self._unified.is_dir():
             raise SystemExit("cannot measure a host: mount cgroup v2 writable, alone or beside v1")
+        self.make_cgroups()
+
+    def make_cgroups(self) -> None:
         for group in (self._unified, self._memory):
             (group / "daemon").mkdir(exist_ok=True)
 

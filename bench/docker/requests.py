@@ -84,6 +84,7 @@ def measure_requests(swarm: Swarm) -> Figures:
     yield from traffic.measure("rolling update", update, replicas=2, replaced=2)
     host, replaced = _find_host_with_one_replica(swarm), 0 if swarm.keeps_tasks else 1
     yield from traffic.measure("daemon restart under one of two", restart, replicas=2, replaced=replaced)
+    swarm.recover(host)
     swarm.cli("service scale -d web=3")
     traffic.wait_until_steady(3)
     host = _find_host_with_one_replica(swarm)

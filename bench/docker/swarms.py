@@ -69,6 +69,7 @@ class Swarm(ABC):
         self.lab, self.programs, self.smoke = lab, programs, smoke
         self.hosts = {each.name: MeteredHost(lab, each.name) for each in lab.hosts}
         self.manager, self.worker = self.hosts["m1"], self.hosts["w1"]
+        self._resolvers = lab.folder / "resolv.conf"
         self.shared = lab.folder / "shared"
         self.shared.mkdir()
         self.mount_shared = f"--mount type=bind,source={self.shared},target=/mnt"
@@ -82,19 +83,20 @@ class Swarm(ABC):
         """Stop a worker's daemon, as `systemctl restart` does."""
 
     @abstractmethod
+    def recover(self, host: str) -> None:
+        """Make sure that a host can start tasks after a restart of its daemon."""
+
+    @abstractmethod
     def client(self, host: str) -> list[str]:
         """Return the start of the client's command line."""
 
     def form(self) -> None:
         """Start the daemons, join the workers, and give them the image and the network `net`."""
-        resolvers, archive = self.lab.folder / "resolv.conf", self.lab.folder / "base.tar"
-        resolvers.write_text(f"nameserver {_start_name_server(self.lab)}\n")
+        archive = self.lab.folder / "base.tar"
+        self._resolvers.write_text(f"nameserver {_start_name_server(self.lab)}\n")
         write_image(archive, IMAGE)
-        for name, host in self.hosts.items():
-            self._run(name, ["mount", "--bind", str(resolvers), "/etc/resolv.conf"])
-            # A lab keeps swarmnet's state in memory, and Docker's is on disk.
-            self._run(name, ["mount", "--bind", str(host.data), str(STATE_DIR)])
-            self.start(name)
+        for name in self.hosts:
+            self._mount_and_start(name)
         self.cli(f"swarm init {self.init_options}")
         token = self.cli("swarm join-token -q worker").strip()
         for name in list(self.hosts)[1:]:
@@ -102,6 +104,12 @@ class Swarm(ABC):
             self.cli("image load -q -i", str(archive), host=name)
         self.cli("network create -d overlay net")
         note("the swarm has formed")
+
+    def _mount_and_start(self, host: str) -> None:
+        self._run(host, ["mount", "--bind", str(self._resolvers), "/etc/resolv.conf"])
+        # A lab keeps swarmnet's state in memory, and Docker's is on disk.
+        self._run(host, ["mount", "--bind", str(self.hosts[host].data), str(STATE_DIR)])
+        self.start(host)
 
     def cli(self, line: str, *more: str, host: str = "m1") -> str:
         """Run the client on a host, but outside its cgroups, and return the output."""
@@ -186,6 +194,9 @@ class SwarmnetSwarm(Swarm):
     def stop(self, host: str) -> None:
         self.lab.stop(host, keep_sockets=True)
 
+    def recover(self, host: str) -> None:
+        """Do nothing, because the daemon adopts its data path."""
+
     def client(self, host: str) -> list[str]:
         return [str(self.programs / "swarmnet")]
 
@@ -214,6 +225,20 @@ class DockerSwarm(Swarm):
 
     def stop(self, host: str) -> None:
         self._engines[host].stop()
+
+    def recover(self, host: str) -> None:
+        """Reboot the host. A stopping daemon may leave its VXLAN device, and then no task can start there."""
+        self.stop(host)
+        self.lab.power_off(host)
+        self.lab.boot(host)
+        self.hosts[host].make_cgroups()
+        self._mount_and_start(host)
+        wait_until(lambda: self._has_session(host), f"{host} is back")
+
+    def _has_session(self, host: str) -> bool:
+        own = self.cli("info --format {{.Swarm.LocalNodeState}}", host=host)
+        seen = self.cli("node inspect --format {{.Status.State}}", host)
+        return (own.strip(), seen.strip()) == ("active", "ready")
 
     def client(self, host: str) -> list[str]:
         return ["docker", f"--host={self._engines[host].url}"]
