@@ -59,6 +59,7 @@ DIFFERENT: Final = {
     "2026-01-01": "docker 28 rewrites a date as a Go timestamp",
     '"127.0.0.1:8085:80"': "docker publishes on all addresses",
     '{back: {ipv4_address: 10.9.0.5, ipv6_address: "fd00::5"}}': "docker drops fixed addresses",
+    '["no-new-privileges:true"]': "docker ignores no-new-privileges",
 }
 """The values that swarmnet deploys as written, unlike docker."""
 
