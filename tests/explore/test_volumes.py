@@ -57,6 +57,13 @@ def test_copy_is_left_behind_until_it_is_used():
     assert copies.left_behind([OLD, moved, NEW], rounds) == {}
 
 
+def test_restart_on_a_cut_off_node_does_not_move_the_slot_back():
+    rounds = rounds_of(f"service create sa {DATA}", [])
+    moved = replace(NEW, slot=OLD.slot, host="w2")
+    restarted = replace(OLD, started=100, earlier=(OLD,))
+    assert copies.left_behind([OLD, moved, restarted], rounds) == {("w1", "d"): restarted}
+
+
 @pytest.mark.parametrize(
     ("lines", "refused"),
     [

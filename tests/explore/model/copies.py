@@ -87,8 +87,10 @@ def left_behind(runs: Sequence[Run], rounds: Sequence[Round]) -> dict[Copy, Run]
     checked = {task for each in rounds for task in each.after.ids()}
     found = {}
     for copy, (*others, last) in by_copy(runs).items():
-        later = [each for each in runs if each.started > last.started and each.volume == copy.volume]
-        has_moved = any(each.slot == last.slot and each.task in checked for each in later)
+        # A cut-off node restarts a task in place even after the managers have replaced it.
+        placed = min(each.started for each in (last, *last.earlier))
+        later = [e for e in runs if e.started > placed and e.volume == copy.volume and not e.earlier]
+        has_moved = any(e.slot == last.slot and e.copy != copy and e.task in checked for e in later)
         since = [model for each in rounds if each.applied > last.started for model in each.models]
         is_forgotten = any(e.outdated or e.changes.restores or copy.host in e.changes.evicted for e in since)
         # A task that was stopped before it could report may have used the copy since.
