@@ -353,3 +353,15 @@ def test_docker_answers_its_container_once_the_worker_has_stayed_away(name, acce
     denial.code = "NXDOMAIN"
     results = (Result(lookup, at, at + 0.1, denial) for at in (20, 26, 50))
     assert [each.sent for each in results if not Judge(round_).rule(each).mistake] == accepted
+
+
+@pytest.mark.parametrize(("mode", "accepted"), [("off", [16]), ("learn", [])])
+def test_on_one_node_only_a_first_egress_rule_may_come_after_a_later_change(mode, accepted):
+    publish = f"service update sa --publish-add={PORT.format(8080, 'ingress')}".replace("from=any", "from={}")
+    egress = "service update sb --egress-policy={}"
+    lines = publish.format("10.133.0.31"), egress.format("enforce"), egress.format(mode)
+    whole = round_of("; ".join((*lines, egress.format("enforce"), "wait 5", publish.format("any"))))
+    round_ = Round(whole.steps[4:], PLACEMENT, PLACEMENT, applied=whole.applied)
+    route = next(e for e in all_routes(round_.models[0], PLACEMENT) if (e.source, e.via) == (CLIENT, "w3"))
+    results = (Result(route, at, at + 0.1, "a1 80 10.0.0.2") for at in (12, 16))
+    assert [each.sent for each in results if not Judge(round_).rule(each).mistake] == accepted

@@ -22,6 +22,8 @@ EXEMPTIONS: Final = {
     # Packets and names
     "model.routes.passes_between": "While two nodes apply two changes, a connection that each state denies "
     "may pass (docs/policy.md).",
+    "model.routes._before_first_egress_rule": "So may one on a single node, until a running task's first "
+    "egress rule takes effect (docs/egress-policy.md).",
     "model.judge._may_lack_client": "A node that is new on a network may not know the way back yet.",
     "model.judge._returned_to_docker": "Docker's name server answers its containers while a worker is away.",
     "model.judge._exchanged": "Docker containers that restart together may exchange their addresses.",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from itertools import product
+from itertools import pairwise, product
 from typing import Final
 
 from tests.explore.model.access import Verdict, admits, may_enter, may_leave, networks_of, verdict
@@ -146,8 +146,18 @@ class ToPort(Route):
 
     def passes_between(self, models: Sequence[Model]) -> bool:
         """Report whether it passes while the client's and the port's nodes are in any two of these states."""
-        may_depart = self.source.host != self.via and any(self._departure(each).passes for each in models)
+        lagging = models if self.source.host != self.via else self._before_first_egress_rule(models)
+        may_depart = any(self._departure(each).passes for each in lagging)
         return may_depart and any(self._entry(each).passes for each in models)
+
+    def _before_first_egress_rule(self, models: Sequence[Model]) -> list[Model]:
+        """Return the states that a task keeps until its worker has read the host's connections."""
+
+        def has_policy(model: Model) -> bool:
+            service = model.services.get(self.source.owner)
+            return service is not None and service.egress_policy != "off"
+
+        return [each for each, later in pairwise(models) if has_policy(later) and not has_policy(each)]
 
     def _entry(self, model: Model) -> Verdict:
         publisher, now = model.publisher(PortKey(self.port, self.protocol))
