@@ -86,7 +86,7 @@ Test:
   try-package             Test the packages in dist/ under systemd (installs 1 GiB) [FROM_DEB=OLDER_FILE ARCH=arm64]
   try-fresh               Install the packages from dist/ on fresh Debian 12 and 13
   try-lowest              Test the lowest allowed library versions
-  try-pythons             Test Python 3.11 to 3.14 (needs micromamba)
+  try-pythons             Test conda-forge's Python (needs micromamba)
 
 Simulate (SEED=7 replays one run):
   sim                     Gossip under faults [SEEDS=1000 NODES=25]
@@ -378,7 +378,7 @@ proto: .venv/.synced
 
 # The built page is committed, without its libraries. built.sha256 covers the sources and the page, so `make check` detects a stale build.
 dashboard:
-	@command -v npm >/dev/null || $(INSTALL) nodejs npm
+	@command -v npm >/dev/null || { echo 'make dashboard needs Node.js 26 with npm' >&2; exit 1; }
 	cd cli/dashboard
 	npm ci --no-audit --no-fund --silent
 	export PAGE=../swarmnet/cli/dashboard/page

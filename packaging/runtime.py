@@ -1,6 +1,6 @@
 # /// script
 # requires-python = ">=3.11"
-# dependencies = ["py-rattler==0.30.0"]
+# dependencies = ["py-rattler==0.30.2"]
 # ///
 """The packages' own Python and its C libraries, which runtime.lock pins by hash.
 
@@ -27,13 +27,13 @@ from rattler.exceptions import InstallerError
 HERE: Final = Path(__file__).resolve().parent
 LOCK: Final = HERE / "runtime.lock"
 CACHE: Final = HERE.parent / "out/conda-packages"
-SERIES: Final = ("python=3.13", "openssl=3.5")
+SERIES: Final = ("python=3.15", "openssl=3.5")
 """OpenSSL 3.5 has long-term support, until April 2030. Its next series have about a year each."""
 CHANNEL: Final = "conda-forge"
 SUBDIRS: Final = {"amd64": "linux-64", "arm64": "linux-aarch64"}
 BUNDLED: Final = (
     *("python", "openssl", "bzip2", "libexpat", "libffi"),
-    *("liblzma", "libmpdec", "libsqlite", "libzlib"),
+    *("liblzma", "libmpdec", "libsqlite", "libzlib", "zstd"),
 )
 """Python's other dependencies serve modules that fetch-tree removes, or come from the host."""
 

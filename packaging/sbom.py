@@ -26,6 +26,7 @@ CPE_NAMES: Final = {
     "libzlib": "zlib:zlib",
     "openssl": "openssl:openssl",
     "python": "python:python",
+    "zstd": "facebook:zstandard",
 }
 """Scanners know C libraries by their vendor and product in the NVD, and not by a package URL."""
 SPDX_NAMES: Final = {

@@ -42,6 +42,8 @@ def pytest_configure(config: pytest.Config) -> None:
     # mypyc's generators use this form of throw(), which Python 3.12 and later deprecate.
     throw_warning = r"ignore:the \(type, exc, tb\) signature of throw:DeprecationWarning"
     config.addinivalue_line("filterwarnings", throw_warning)
+    # Hypothesis looks for its generator's owner, which the `gc.freeze` below hides.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -38,7 +38,7 @@ def install_head(copy: Path) -> Path:
     subprocess.run(["git", "clone", "--quiet", "--shared", _ROOT, copy], check=True)
     (copy / "out").symlink_to(_ROOT / "out")  # it has the previous release
     sync = [Path(sys.executable).with_name("uv"), "sync", "--frozen", "--quiet", "--compile-bytecode"]
-    subprocess.run([*sync, "--python=/usr/bin/python3"], cwd=copy, check=True)
+    subprocess.run([*sync, f"--python={sys.executable}"], cwd=copy, check=True)
     python = copy / ".venv/bin/python"
     subprocess.run([python, "-m", "compileall", "-q", *copy.glob("*/swarmnet")], check=True)
     return python

@@ -50,7 +50,7 @@ def check_init():
 
 
 def check_damaged_archive():
-    # The bundled Python is newer than the tests', and its tarfile has other internals.
+    # The bundled Python may be another build than the tests', and its tarfile may have other internals.
     damaged = packed([file("a"), file("b")]).replace(b"b\0", b"c\0", 1)
     program = PREFIX / "bin/swarmnet"
     load = [program, "lab", "exec", "w1", "--", program, "image", "load"]

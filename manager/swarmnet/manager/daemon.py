@@ -105,7 +105,8 @@ def _command(
     @wraps(method)
     async def run(self: Daemon, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         await self._changing.acquire()
-        task = self._last_command = asyncio.create_task(method(self, *args, **kwargs))
+        task = asyncio.create_task(method(self, *args, **kwargs))
+        self._last_command = task
         task.add_done_callback(lambda _: self._changing.release())
         task.add_done_callback(discard_exception)
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -18,13 +19,13 @@ PYTHON = """case "$*" in
   *--target*) mkdir -p "$7/bin" && cp uv "$7/bin" ;;
 esac"""
 INSTALLER = 'if [ "$1" = --available ]; then [ -e "offered/$2" ]; else cp "offered/$2" bin; fi'
-OLD, CANDIDATE = (3, 9, 18, "final"), (3, 11, 0, "candidate")
-GOOD, TOO_NEW = (3, 12, 3, "final"), (3, 15, 0, "final")
+OLD, CANDIDATE = (3, 9, 18, "final"), (3, 15, 0, "candidate")
+GOOD, TOO_NEW = (3, 15, 1, "final"), (3, 16, 0, "final")
 
 
 def make_venv(root: Path, installed: dict, offered: dict, uid: int = 0) -> subprocess.CompletedProcess[str]:
     scripts = {
-        "packaging/make-venv": SCRIPT.read_text().replace("/usr/bin/", f"{root}/bin/"),
+        "packaging/make-venv": re.sub("/usr(/local)?/bin/", f"{root}/bin/", SCRIPT.read_text()),
         "packaging/install-missing": INSTALLER,
         "bin/id": f"echo {uid}",
         "uv": '[ "$1" != venv ] || echo "$5"',
@@ -50,11 +51,11 @@ def make_venv(root: Path, installed: dict, offered: dict, uid: int = 0) -> subpr
 @pytest.mark.parametrize(
     ("installed", "offered", "uid", "chosen"),
     [
-        ({"python3": GOOD}, {"python3.12": GOOD}, 0, "bin/python3"),
-        ({"python3": OLD, "python3.12": GOOD}, {}, 1000, "bin/python3.12"),
-        ({"python3": OLD}, {"python3.12": GOOD}, 0, "bin/python3.12"),
-        ({"python3": OLD}, {"python3.12": GOOD}, 1000, ".venv/python/bin/python3"),
-        ({"python3": OLD, "python3.11": CANDIDATE}, {}, 0, ".venv/python/bin/python3"),
+        ({"python3": GOOD}, {"python3.15": GOOD}, 0, "bin/python3"),
+        ({"python3": OLD, "python3.15": GOOD}, {}, 1000, "bin/python3.15"),
+        ({"python3": OLD}, {"python3.15": GOOD}, 0, "bin/python3.15"),
+        ({"python3": OLD}, {"python3.15": GOOD}, 1000, ".venv/python/bin/python3"),
+        ({"python3": OLD, "python3.15": CANDIDATE}, {}, 0, ".venv/python/bin/python3"),
         ({"python3": TOO_NEW}, {}, 0, ".venv/python/bin/python3"),
     ],
 )
@@ -70,4 +71,4 @@ def test_system_without_any_python_gets_one_sentence(tmp_path: Path) -> None:
     done = make_venv(tmp_path, {}, {})
     (sentence,) = done.stderr.splitlines()
     assert done.returncode == 1
-    assert "install Python 3.11" in sentence
+    assert "install Python 3.15" in sentence

@@ -21,7 +21,7 @@ from swarmnet.worker.system import memory
 
 _READ_FREED = """
 import ctypes
-text = b"to be found " * int("5")
+text = b"to be found " * int("20")
 address = id(text) + bytes.__basicsize__ - 1
 assert ctypes.string_at(address, 12) == b"to be found "
 del text
@@ -32,8 +32,10 @@ _HOLD = """
 import os
 from swarmnet.core.network.keys.derivation import EpochSecret, gossip_key
 from swarmnet.core.secret import SecretBytes
+from swarmnet.worker.system.memory import collect_frozen
 
 def wait():
+    collect_frozen()
     os.write(1, b".")
     os.read(0, 1)
 
@@ -87,7 +89,7 @@ def test_isolated_interpreter_wipes_and_stays_isolated(flags, tmp_path):
 
 
 def test_dropped_key_leaves_no_trace_in_memory() -> None:
-    """The search covers the heap and the stack."""
+    """The search covers the heap and the stack, after the sweep that follows each dropped key."""
     secret = secrets.token_bytes(32)
     pieces = KeyMaterial({("net", 1): secret}, ("w1", "w2")).pieces("net")
     environment = wiping_environment(dict(os.environ))

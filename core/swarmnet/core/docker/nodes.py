@@ -38,7 +38,7 @@ CHOICES: Final[Choices] = {"role": tuple(_ROLES), "membership": ("accepted", "pe
 def node_document(view: control.NodeView, root_pem: str = "") -> Document:
     node, capabilities = view.node, view.node.capabilities
     role = "manager" if node.role == types.ROLE_MANAGER else "worker"
-    document = meta(node.meta) | {
+    document: Document = meta(node.meta) | {
         "Spec": {
             "Labels": ordered(node.labels),
             "Role": role,

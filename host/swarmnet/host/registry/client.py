@@ -110,7 +110,7 @@ class Repository:
             if had_bytes < size_bytes:
                 _append(endpoint, digest, size_bytes, file, progress)
             file.seek(0)
-            if digest != f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}":  # type: ignore[arg-type]
+            if digest != f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}":  # type: ignore[call-overload]
                 file.truncate(0)
                 failure = Temporary if had_bytes else ValueError  # a crash may have damaged the beginning
                 raise failure(f"the data from {endpoint.server} does not match its digest {digest}")

@@ -61,7 +61,8 @@ async def list_page(
     size = 0
     async for position in in_slices(range(_start_index(ids, request.page_token, order), len(ids))):
         if is_paged(request) and parts and (len(parts) >= max_items or size >= PAGE_BYTES):
-            parts.append(response(next_page_token=token(ids, position, order)).SerializeToString())
+            end = response(next_page_token=token(ids, position, order))  # type: ignore[call-arg]
+            parts.append(end.SerializeToString())
             break
         if (found := get(ids[position])) is not None:
             parts.append(found.SerializeToString())

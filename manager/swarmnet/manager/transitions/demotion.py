@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import grpc.aio
 import structlog
@@ -125,7 +125,9 @@ async def _get_role(credentials: Identity, managers: Sequence[str]) -> ca_pb2.Ge
 
 
 async def _ask_managers(
-    credentials: Identity, managers: Sequence[str], ask: Callable[[Any], Awaitable[T]]
+    credentials: Identity,
+    managers: Sequence[str],
+    ask: Callable[[ca_pb2_grpc.CertificateAuthorityAsyncStub], Awaitable[T]],
 ) -> T:
     """Call the certificate authority of each manager in turn, and return the first response."""
     return await ask_any(

@@ -8,7 +8,7 @@ from swarmnet.api.v1 import execution_pb2 as swarmnet_dot_api_dot_v1_dot_executi
 from swarmnet.api.v1 import types_pb2 as swarmnet_dot_api_dot_v1_dot_types__pb2
 from swarmnet.api.v1 import volumes_pb2 as swarmnet_dot_api_dot_v1_dot_volumes__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

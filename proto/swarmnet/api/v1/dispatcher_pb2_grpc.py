@@ -6,7 +6,7 @@ import warnings
 from swarmnet.api.v1 import dispatcher_pb2 as swarmnet_dot_api_dot_v1_dot_dispatcher__pb2
 from swarmnet.api.v1 import execution_pb2 as swarmnet_dot_api_dot_v1_dot_execution__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

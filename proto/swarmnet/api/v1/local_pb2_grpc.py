@@ -8,7 +8,7 @@ from swarmnet.api.v1 import execution_pb2 as swarmnet_dot_api_dot_v1_dot_executi
 from swarmnet.api.v1 import images_pb2 as swarmnet_dot_api_dot_v1_dot_images__pb2
 from swarmnet.api.v1 import local_pb2 as swarmnet_dot_api_dot_v1_dot_local__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -158,7 +158,7 @@ def _check(namespace: str, interface: str, addresses: set[str]) -> None:
 def _add(config: Document, env: Mapping[str, str], key: list[str], interface: str) -> Document:
     arguments = dict(each.partition("=")[::2] for each in env.get("CNI_ARGS", "").split(";"))
     conventional = (config.get("args") or {}).get("cni") or {}
-    given = config | conventional | (config.get("runtimeConfig") or {}) | arguments
+    given: Document = config | conventional | (config.get("runtimeConfig") or {}) | arguments
     for field in ("ipam", "mac", "mtu", "dns", "MAC"):
         if given.get(field):
             raise _Failure(

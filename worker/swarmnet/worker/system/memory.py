@@ -59,7 +59,7 @@ def collect_frozen() -> None:
 class Sweeper:
     """Runs the garbage collector shortly after a key is dropped. Use it only on the event loop.
 
-    Otherwise a key in a reference cycle could stay in an idle worker's memory for minutes.
+    Otherwise a key could stay for minutes in a reference cycle, or in Python's reused buffer for new bytes.
     """
 
     def __init__(self, collect: Callable[[], object] = gc.collect) -> None:
