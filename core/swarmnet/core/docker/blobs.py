@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from base64 import b64decode, b64encode, urlsafe_b64decode
-from collections.abc import Callable
+from base64 import b64decode, b64encode
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -51,7 +50,7 @@ def blob_request(document: object, what: str) -> BlobRequest:
     request = BlobRequest(
         body.text("Name"),
         body.labels("Labels"),
-        _decode_base64(body.text("Data"), b64decode, "Data") or None,
+        _decode_base64(body.text("Data"), "Data") or None,
         body.fields("Templating").text("Name"),
     )
     reject_unread_fields(body, what)
@@ -94,7 +93,8 @@ def _check_immutable(request: BlobRequest, current: types.Secret | types.Config)
 
 def registry_auth(header: str) -> types.RegistryAuth | None:
     """Parse the X-Registry-Auth header. Return None if it has no credentials (clients then send `{}`)."""
-    raw = _decode_base64(header, urlsafe_b64decode, "X-Registry-Auth")
+    standard = header.replace("-", "+").replace("_", "/")  # clients use either alphabet
+    raw = _decode_base64(standard, "X-Registry-Auth")
     body = Fields(parse(raw))
     credentials = types.RegistryAuth(
         username=body.text("username"),
@@ -104,9 +104,9 @@ def registry_auth(header: str) -> types.RegistryAuth | None:
     return credentials if credentials.ListFields() else None
 
 
-def _decode_base64(text: str, decode: Callable[[str], bytes], what: str) -> bytes:
+def _decode_base64(text: str, what: str) -> bytes:
     """Decode base64 with optional padding. The error omits the text, which may be a secret."""
     try:
-        return decode(text + "=" * (-len(text) % 4))
+        return b64decode(text + "=" * (-len(text) % 4))
     except ValueError:
         raise InvalidArgument(f"{what} is not base64") from None
