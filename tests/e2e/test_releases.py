@@ -39,8 +39,9 @@ KILLS = {
 """From each of these releases on, the first such change in such a directory kills the worker."""
 _TRAP = """
 import fcntl, glob, os, select, signal, sys
+from swarmnet.host.system import libc
 pid, event = map(int, sys.argv[2:])
-worker = os.pidfd_open(pid)
+worker = libc.pidfd_open(pid)
 for path in glob.glob(sys.argv[1] + "/"):
     folder = os.open(path, os.O_RDONLY)
     fcntl.fcntl(folder, fcntl.F_SETOWN, pid)

@@ -35,8 +35,6 @@ from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
 pytestmark = pytest.mark.root
 
-_CLONE_NEWNET = 0x40000000
-_MS_BIND = 0x1000
 _libc = ctypes.CDLL(None, use_errno=True)
 TASK = f"task{os.getpid():021}"
 """A task id unique to this test process, because cgroups are shared with other test runs."""
@@ -47,13 +45,7 @@ def namespace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Create an empty network namespace bound to a file, as the data path does for each task."""
     path = tmp_path_factory.mktemp("netns") / "t-task"
     path.touch()
-    child = os.fork()
-    if child == 0:
-        bound = _libc.unshare(_CLONE_NEWNET) or _libc.mount(
-            b"/proc/self/ns/net", os.fsencode(path), b"", _MS_BIND, b""
-        )
-        os._exit(1 if bound else 0)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+    subprocess.run(["unshare", f"--net={path}", "true"], check=True)
     yield path
     assert _libc.umount2(os.fsencode(path), 2) == 0
 

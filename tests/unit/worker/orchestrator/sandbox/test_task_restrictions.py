@@ -9,6 +9,7 @@ import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, _written, bench, namespace
@@ -206,17 +207,13 @@ async def test_non_root_user_gets_added_capabilities(
 def test_capability_missing_from_workers_bounding_set_is_reported() -> None:
     """A worker in a container or a custom unit may have a reduced bounding set."""
     (number,) = capabilities_of(["IPC_LOCK"], ["ALL"])
-    child = os.fork()
-    if child == 0:
-        ctypes.CDLL(None).prctl(_PR_CAPBSET_DROP, number, 0, 0, 0)
-        try:
-            launch_fields._check_bounding_set(["CHOWN"])
-            launch_fields._check_bounding_set(["IPC_LOCK"])
-        except FailedPrecondition as error:
-            os._exit("cannot grant the capability IPC_LOCK: add CAP_IPC_LOCK" not in str(error))
-        finally:
-            os._exit(2)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+    with ThreadPoolExecutor(1) as thread:  # each thread has its own set
+        thread.submit(ctypes.CDLL(None).prctl, _PR_CAPBSET_DROP, number, 0, 0, 0).result()
+        thread.submit(launch_fields._check_bounding_set, ["CHOWN"]).result()
+        with pytest.raises(
+            FailedPrecondition, match="cannot grant the capability IPC_LOCK: add CAP_IPC_LOCK"
+        ):
+            thread.submit(launch_fields._check_bounding_set, ["IPC_LOCK"]).result()
 
 
 async def test_mount_over_proc_cannot_prevent_dropping_capabilities(
