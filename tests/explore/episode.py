@@ -180,6 +180,8 @@ class Episode:
         _say(line)
         action, words = plans.split(line)
         began, model = time.monotonic(), plans.after(self.swarm.model, line)
+        if not model.serving_manager():  # a restore may erase the newest tasks, and with them their addresses
+            self.evidence.observer.poll()
         self.evidence.counts.update(action.perform(self.swarm, *words))
         self._advance(model, began, line)
         self.evidence.counts["steps"] += action.verb != "wait"

@@ -148,11 +148,15 @@ class Observer:
         periods = self._vacancies.get(address, ())
         return next((e for e in periods if e.since <= begin and end <= min(e.until, self._polled_at)), None)
 
+    def poll(self) -> None:
+        """Read the managers' tasks now, if a manager serves."""
+        if manager := self._swarm.model.serving_manager():
+            with suppress(SwarmnetError), self._lock:
+                self._poll(self._clients[manager])
+
     def _run(self) -> None:
         while True:
-            if manager := self._swarm.model.serving_manager():
-                with suppress(SwarmnetError), self._lock:
-                    self._poll(self._clients[manager])
+            self.poll()
             time.sleep(self._swarm.limit_s(_POLL_S))
 
     def _poll(self, api: BlockingClient) -> None:
