@@ -2,6 +2,8 @@
 # The start of every maintainer script of the .deb and every scriptlet of the .rpm.
 set -e
 
+PREVIOUS_PYTHON=/opt/swarmnet/lib/python3.13
+
 has_systemd() { [ -d /run/systemd/system ]; }
 
 reload_units() {
@@ -66,6 +68,12 @@ keep_firewalld_service() {
 	if [ ! -e $kept ] && grep -rqs --include='*.xml' 'service name="swarmnet"' /etc/firewalld; then
 		install -D -m 644 /usr/lib/firewalld/services/swarmnet.xml $kept
 	fi
+}
+
+# Remove the modules that the .deb's preinst kept for the previous release's daemons.
+remove_kept_modules() {
+	[ -d $PREVIOUS_PYTHON ] && [ ! -e $PREVIOUS_PYTHON/os.py ] || return 0
+	find $PREVIOUS_PYTHON -name site-packages -prune -o -type f -exec rm {} +
 }
 
 # Python may have written bytecode that the package does not list.

@@ -29,7 +29,8 @@ def check_component_list():
     code = "import grpc, ssl, sys; print(grpc.__version__, ssl.OPENSSL_VERSION, sys.version)"
     reported = run("python", "-E", "-c", code)
     assert {listed[each] for each in ("grpcio", "openssl", "python")} <= set(reported.split())
-    (shipped,) = PREFIX.glob("lib/python*/site-packages/swarmnet/cli/dashboard/libraries/versions.txt")
+    (library,) = (each.parent for each in PREFIX.glob("lib/python*/os.py"))
+    shipped = library / "site-packages/swarmnet/cli/dashboard/libraries/versions.txt"
     libraries = dict(each.split()[:2] for each in shipped.read_text().splitlines())
     assert "preact" in libraries
     assert libraries.items() <= listed.items()

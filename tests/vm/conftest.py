@@ -18,8 +18,8 @@ from tests.vm.wire import Wire
 ROOT = Path(__file__).parents[2]
 OUT = ROOT / "out/vm" / (os.environ.get("RELEASE") or "bookworm")
 IMAGE, RUN = OUT / "image", OUT / "run"
-GUEST_PYTHON = "python3.11"
-"""The VMs' own Python, on which releases up to 0.5.0 run."""
+EARLIER_PYTHONS = ("python3.11", "python3.13")
+"""The VMs' own Python, on which releases up to 0.5.0 run, and that of 0.6.0 and 0.7.0."""
 
 
 def repack(package: Path, folder: Path, *, version_suffix: str = "", slim: bool) -> None:
@@ -33,7 +33,7 @@ def repack(package: Path, folder: Path, *, version_suffix: str = "", slim: bool)
     subprocess.run(["sed", "-i", f"/^Version:/s/$/{version_suffix}/", tree / "DEBIAN/control"], check=True)
     for each in tree.glob("opt/swarmnet/lib/python3.*"):
         is_bundled = (each / "os.py").exists()
-        if slim and each.name != GUEST_PYTHON and not is_bundled:
+        if slim and each.name not in EARLIER_PYTHONS and not is_bundled:
             shutil.rmtree(each)
     subprocess.run(["dpkg-deb", "-Zzstd", "-z3", "-b", tree, copy], check=True)
     shutil.rmtree(tree)
