@@ -390,3 +390,14 @@ def test_empty_sections_that_dockers_client_adds_replace_no_task() -> None:
         types.ServiceSpec(), types.ServiceSpec(limits={}, reservations={}, dns={})
     )
     assert updates.needs_update(types.ServiceSpec(), types.ServiceSpec(limits={"swap_bytes": 0}))
+
+
+def test_order_of_host_ports_replaces_no_task() -> None:
+    """`--publish-add` moves the port whose sources it changes to the end."""
+
+    def spec(*ports: dict[str, Any]) -> types.ServiceSpec:
+        return types.ServiceSpec(endpoint={"ports": [{"mode": types.PUBLISH_MODE_HOST, **e} for e in ports]})
+
+    first, second = {"published": 8080, "target": 80}, {"published": 8081, "target": 80}
+    assert not updates.needs_update(spec(first, second), spec(second, first | {"allow_from": ["10.0.0.0/8"]}))
+    assert updates.needs_update(spec(first, second), spec(second, first | {"target": 81}))
