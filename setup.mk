@@ -6,7 +6,7 @@ setup: bytecode .venv/bin/promtool .venv/bin/cnitool .venv/rsyslog $(UML) .venv/
 bytecode: .venv/.synced $(DASHBOARD_LIBRARIES)/versions.txt
 	@$(BIN)/python -m compileall -q -x '/test_[^/]*$$' $(ROOTS) bench tests
 
-.venv/.uv:
+.venv/.uv: .python-version
 	@packaging/make-venv
 	touch $@
 

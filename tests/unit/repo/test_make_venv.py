@@ -23,7 +23,7 @@ OLD, CANDIDATE = (3, 9, 18, "final"), (3, 15, 0, "candidate")
 GOOD, TOO_NEW = (3, 15, 1, "final"), (3, 16, 0, "final")
 
 
-def make_venv(root: Path, installed: dict, offered: dict, uid: int = 0) -> subprocess.CompletedProcess[str]:
+def make_venv(root: Path, installed: dict, offered: dict, uid: int = 0, existing=None):
     scripts = {
         "packaging/make-venv": re.sub("/usr(/local)?/bin/", f"{root}/bin/", SCRIPT.read_text()),
         "packaging/install-missing": INSTALLER,
@@ -33,8 +33,11 @@ def make_venv(root: Path, installed: dict, offered: dict, uid: int = 0) -> subpr
     for folder, pythons in (("bin", installed), ("offered", offered)):
         for name, version in pythons.items():
             scripts[f"{folder}/{name}"] = PYTHON.format(real=sys.executable, version=version)
+    if existing:
+        scripts[".venv/bin/uv"] = ""
+        scripts[".venv/bin/python"] = PYTHON.format(real=sys.executable, version=existing)
     for name, script in scripts.items():
-        (root / name).parent.mkdir(exist_ok=True)
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(f"#!/bin/sh\n{script}\n")
         (root / name).chmod(0o755)
     for name in ("cp", "dirname", "mkdir", "mktemp", "rm"):
@@ -65,6 +68,13 @@ def test_prefers_an_installed_python_then_the_distributions_then_conda_forges(
     done = make_venv(tmp_path, installed, offered, uid)
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[-1] == str(tmp_path / chosen)
+
+
+@pytest.mark.parametrize(("existing", "chosen"), [(OLD, ["bin/python3"]), (GOOD, [])])
+def test_existing_environment_gets_another_python_only_if_its_own_is_unsupported(tmp_path, existing, chosen):
+    done = make_venv(tmp_path, {"python3": GOOD}, {}, existing=existing)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == [str(tmp_path / each) for each in chosen]
 
 
 def test_system_without_any_python_gets_one_sentence(tmp_path: Path) -> None:
