@@ -89,6 +89,8 @@ class StandIn(
         self.chain_pem = b""
         self.reports: list[ca_pb2.ReportCertificateRequest] = []
         self.reported = asyncio.Semaphore(0)
+        self.answering_reports = asyncio.Lock()
+        """A test holds this to delay the answers to certificate reports."""
         self.renewal_error: SwarmnetError | None = None
         self.says_taken = False
         """If set, it sends a session's headers immediately, as a manager with a leader does."""
@@ -175,7 +177,8 @@ class StandIn(
     async def ReportCertificate(self, request: ca_pb2.ReportCertificateRequest, context: Any) -> Any:
         self.reports.append(request)
         self.reported.release()
-        return ca_pb2.ReportCertificateResponse(root_certificate_pem=self.roots_pem.decode())
+        async with self.answering_reports:
+            return ca_pb2.ReportCertificateResponse(root_certificate_pem=self.roots_pem.decode())
 
     async def GetRole(self, request: Any, context: Any) -> Any:
         return ca_pb2.GetRoleResponse(role=self.role, manager_addresses=[self.address])

@@ -345,7 +345,7 @@ class Daemon:
         async with self._entering(await for_joining(self._settings, ())):
             active = await init_swarm(self._settings, self._files, options)
         self._enter(Active(active))
-        await active.wait_for_first_report()
+        await active.renewal.wait_for_first_report()
         return self._init_response(active)
 
     def _init_response(self, active: ActiveManager) -> local_pb2.InitResponse:
@@ -420,7 +420,7 @@ class Daemon:
         async with self._entering(settings):
             active = await join_swarm(settings, self._files, token, list(request.addresses))
         self._enter(Active(active))
-        await active.wait_for_first_report()
+        await active.renewal.wait_for_first_report()
         return local_pb2.JoinResponse(node_id=active.node_id, cluster_id=active.cluster_id)
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:

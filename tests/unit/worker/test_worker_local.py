@@ -315,6 +315,20 @@ async def test_join_activates_the_worker(host: Host, manager: StandIn) -> None:
         assert state.refused == {"dropped_forged": 2, "refused_connections": 1}
 
 
+async def test_join_waits_for_the_certificate_report_that_changes_the_nodes_version(host, manager):
+    async with host.up() as stub:
+        request = local_pb2.JoinRequest(token=manager.token.text(), addresses=[manager.bootstrap])
+        async with manager.answering_reports:
+            call = asyncio.ensure_future(stub.Join(request))
+            stream = await manager.stream()
+            await stream.next("hello")
+            stream.assign(assignment(manager))
+            await stream.next("keys")
+            assert (await info(stub)).state == "active"
+            assert not call.done()
+        assert (await call).node_id == WORKER
+
+
 async def test_hello_describes_the_worker(host: Host, manager: StandIn) -> None:
     async with host.up() as stub:
         request = local_pb2.JoinRequest(token=manager.token.text(), addresses=[manager.bootstrap])

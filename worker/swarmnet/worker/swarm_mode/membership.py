@@ -123,7 +123,7 @@ class Membership:
         self._unreachable_reason = ""
         """The reason that other nodes cannot reach this one; empty if they can."""
         self._saved = saved_assignment.SavedAssignment(config.run_dir, pair_key.public)
-        self._renewal = Renewal(
+        self.renewal = Renewal(
             identity,
             IdentityFiles(config.state_dir, sealing=Plain()),
             managers.addresses_to_try,
@@ -137,7 +137,7 @@ class Membership:
             self._on_assignment,
             rng,
             answer=self._answer,
-            explain=self._renewal.explain,
+            explain=self.renewal.explain,
             sign=pair_key.sign,
             set_contact=self._set_contact,
         )
@@ -247,7 +247,7 @@ class Membership:
             self.ended,
             self._run_session(),
             self._address_watch.run(),
-            self._renewal.run(),
+            self.renewal.run(),
             self._promotion.run(),
             self._volumes.run(),
             self._ports.run(),
@@ -264,7 +264,7 @@ class Membership:
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:
         """Probe these manager addresses; save and return those that answer. Raise if none does."""
-        answered = await probe_managers(addresses, self._connect, self._renewal.explain)
+        answered = await probe_managers(addresses, self._connect, self.renewal.explain)
         self.managers.remember(answered)
         self._managers_writer.keep(self.managers.record)
         if not self.session.manager_id:
@@ -361,7 +361,7 @@ class Membership:
         return await ask_any(self.managers.addresses_to_try(), self._connect, call)
 
     def _connect(self, address: str) -> Any:
-        return node_channel(self._renewal.valid_identity(), address)
+        return node_channel(self.renewal.valid_identity(), address)
 
     def _hello(self) -> dispatcher.Hello:
         addresses = own_address.addresses()
@@ -440,7 +440,7 @@ class Membership:
             session=bool(self.session.manager_id),
             members=self._gossip.members(),
             gossip=self._gossip.counters(),
-            certificate_end_s=self._renewal.identity.expires_at().timestamp(),
+            certificate_end_s=self.renewal.identity.expires_at().timestamp(),
             local_restarts=restarts,
         )
 
@@ -471,8 +471,8 @@ class Membership:
         self._ports.assigned(assignment)
         self._volumes.assigned(each.task for each in assignment.tasks)
         self._promotion.want(assignment.become_manager)
-        self._renewal.observe_roots(assignment.root_certificate_pem.encode())
-        self._renewal.observe_cluster_version(assignment.cluster_version)
+        self.renewal.observe_roots(assignment.root_certificate_pem.encode())
+        self.renewal.observe_cluster_version(assignment.cluster_version)
         self._address_watch.observe_peers([each.address for each in assignment.gossip_peers])
         self._address_watch.observe_public(assignment.public_address)
         self.conditions.set("address", public_address.conditions_of(self._config, assignment.public_address))

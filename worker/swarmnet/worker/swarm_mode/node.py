@@ -228,6 +228,7 @@ class Worker:
         with suppress(TimeoutError):
             async with asyncio.timeout(JOIN_TIMEOUT_S):
                 await member.session.decided.wait()
+                await member.renewal.wait_for_first_report()
         if member is not self._member:
             raise FailedPrecondition(
                 "this node left the swarm or was removed while it was joining",
