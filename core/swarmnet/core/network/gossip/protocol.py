@@ -23,7 +23,7 @@ from swarmnet.core.network.gossip.broadcast import Broadcast, Fanout, Pace
 from swarmnet.core.network.gossip.early_datagrams import EarlyDatagrams
 from swarmnet.core.network.gossip.incoming_rumors import IncomingRumors
 from swarmnet.core.network.gossip.join import Joiner
-from swarmnet.core.network.gossip.limits import MAX_META_BYTES, SYNC_BATCH_SIZE
+from swarmnet.core.network.gossip.limits import SYNC_BATCH_SIZE
 from swarmnet.core.network.gossip.members import Member, Rumor, State
 from swarmnet.core.network.gossip.messages import Ack, Nack, Ping, PingRequest
 from swarmnet.core.network.gossip.network import Network
@@ -242,12 +242,6 @@ class Gossip:
             self._statements.repeat()
             for network in filter(Network.keys_changed, self._networks.values()):
                 self._emit_endpoints_changed(network)
-
-    def set_meta(self, meta: bytes, now: float) -> None:
-        """Set and announce this node's metadata. Raise ValueError if it exceeds MAX_META_BYTES."""
-        if len(meta) > MAX_META_BYTES:
-            raise ValueError(f"gossip metadata is longer than {MAX_META_BYTES} bytes")
-        self._swim.announce(now, meta=meta)
 
     def rebind(self, boot: int, now: float) -> None:
         """Switch to a new boot id without restarting. Messages bound to the old one are rejected."""

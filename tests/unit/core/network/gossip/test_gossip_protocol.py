@@ -172,7 +172,7 @@ def test_early_datagram_is_processed_once_its_sender_is_known() -> None:
     for payload in to_b:
         b.receive(payload, 0.0)
     assert (member_ids(b), b.counters()["dropped_stranger"]) == ({"a", "b"}, len(to_b))
-    c.set_meta(b"rack 7", 0.1)
+    c._swim.announce(0.1, meta=b"rack 7")
     c.tick(0.1)
     early = next(payload for to, payload in c.take().datagrams if to == address("b"))
     b.receive(early, 0.1)
@@ -217,14 +217,12 @@ def test_leaving_a_network_is_announced_right_after_other_updates() -> None:
 
 def test_metadata_reaches_all_members(cluster: Cluster) -> None:
     sender = cluster.nodes["n001"]
-    sender.core.set_meta(b"rack 7", sender.clock.read(cluster.now))
+    sender.core._swim.announce(sender.clock.read(cluster.now), meta=b"rack 7")
     cluster.settle(sender)
     cluster.run(0.1)
     for node in cluster.nodes.values():
         assert b"rack 7" in {m.meta for m in node.core.members() if m.node_id == "n001"}
     assert MemberChanged("n001") in [event for _, event in cluster.nodes["n000"].events]
-    with pytest.raises(ValueError, match="256"):
-        sender.core.set_meta(bytes(257), 0.0)
 
 
 def test_smaller_path_mtu_shrinks_all_datagrams(cluster: Cluster) -> None:
