@@ -12,6 +12,7 @@ from tests.unit.fake_swarm import METHODS
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import flows_pb2 as flows
+from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.network.rules import policy
@@ -215,13 +216,16 @@ def test_egress_rules_are_suggested_for_single_destinations(run, swarm, answers,
     }
 
 
-def test_connectivity_test_reports_denied_paths_without_failing(run):
+def test_connectivity_test_reports_denied_paths_and_fails_only_if_no_other_is_left(run, answers):
     run("network update --policy enforce front")
-    assert (
-        "port 80 on network front is denied by policy" in run("connectivity test --service db --port 80").err
-    )
+    answers["node-w1"].hops.hops.add(kind=health.HOP_KIND_NAME, to="db")
+    untested = run("connectivity test --service db --port 80", 2)
+    assert "port 80 on network front is denied by policy" in untested.err
+    assert "No connection was tested" in untested.out
     run("service update -d --allow-from-add db:80 db")
+    answers["node-w1"].hops.hops.add(kind=health.HOP_KIND_TASK, to="db.1")
     assert run("connectivity test --service db --port 80").err == ""
+    assert "port 81 on network" in run("connectivity test --service db --port 80 --port 81").err
 
 
 def test_names_in_a_label_are_relative_to_the_stack():

@@ -46,15 +46,19 @@ def check_service_path(session: Session, name: str, ports: Sequence[int], format
         echo(line, err=True)
     failures = list(causes(name, nodes))
     has_failed = bool(failures or answer.incomplete_tasks)
+    has_tried_a_port = any(hop.kind != health.HOP_KIND_NAME for node in nodes for hop in node.hops)
+    all_denied = bool(answer.denied) and not has_tried_a_port and not unresponsive
     if not format_:
         for line in failures:
             echo(line)
-        if not has_failed and (responding := len(nodes) - len(unresponsive)):
+        if all_denied:
+            echo("No connection was tested: policies deny all probes. `swarmnet policy ls` lists the rules.")
+        elif not has_failed and (responding := len(nodes) - len(unresponsive)):
             result = "has no fault on the tested paths" if answer.denied else "is reachable on all paths"
             echo(f"{name} {result} from {pluralize(responding, 'node')}.")
         if answer.tried < answer.tasks:
             echo(f"{answer.tried} of its {answer.tasks} tasks were tested.")
-    if has_failed or unresponsive:
+    if has_failed or unresponsive or all_denied:
         raise SystemExit(EXIT_DEGRADED)
 
 
