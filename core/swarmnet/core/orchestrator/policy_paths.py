@@ -42,9 +42,9 @@ def from_outside(client: str, destination: End, protocol: _Protocol, number: int
     for port in [e for e in ports if e.published == number] or [e for e in ports if e.target == number]:
         bound = host_subnet(port.host_ip) if port.host_ip else None
         if bound and (bound.version != address.version or (bound.is_loopback and not address.is_loopback)):
-            yield _through(port, VERDICT_DENIED, f"it is published only on {port.host_ip}")
+            yield _through(destination, port, VERDICT_DENIED, f"it is published only on {port.host_ip}")
         else:
-            yield _through(port, *_admit(destination, port, [client]))
+            yield _through(destination, port, *_admit(destination, port, [client]))
 
 
 def through_hosts(
@@ -56,7 +56,7 @@ def through_hosts(
     """
     for port in (each for each in _ports(destination.spec, protocol) if each.target == target):
         if port.host_ip and host_subnet(port.host_ip).is_loopback:
-            yield _through(port, VERDICT_DENIED, f"it is published only on {port.host_ip}")
+            yield _through(destination, port, VERDICT_DENIED, f"it is published only on {port.host_ip}")
             continue
         entries = [each for each in hosts if is_published_on(port.host_ip, each)] or [port.host_ip]
         wanted = types.EgressRule(protocol=protocol, first_port=port.published)
@@ -66,7 +66,7 @@ def through_hosts(
             reason = f"{reason}, and {leaving}" if verdict == VERDICT_ALLOWED else leaving
             if verdict != VERDICT_DENIED and not _admits_own_tasks(port):
                 reason += f". But it denies a task on the same node: {_OWN_NODE}"
-        yield _through(port, verdict, reason)
+        yield _through(destination, port, verdict, reason)
 
 
 def at_host(
@@ -82,9 +82,9 @@ def at_host(
         if port.published == wanted.first_port and is_published_on(port.host_ip, wanted.destination):
             for verdict, reason in _admit_tasks(source, end, port, wanted, hosts):
                 if verdict == VERDICT_ALLOWED:
-                    yield _through(port, leaving.verdict, f"{reason}, and {leaving.reason}")
+                    yield _through(end, port, leaving.verdict, f"{reason}, and {leaving.reason}")
                 else:
-                    yield _through(port, verdict, reason)
+                    yield _through(end, port, verdict, reason)
 
 
 def to_itself(spec: types.ServiceSpec) -> PathVerdict:
@@ -179,5 +179,6 @@ def _ports(spec: types.ServiceSpec, protocol: _Protocol) -> list[types.Published
     return [each for each in spec.endpoint.ports if (each.protocol == types.PORT_PROTOCOL_UDP) == is_udp]
 
 
-def _through(port: types.PublishedPort, verdict: Verdict.ValueType, reason: str) -> PathVerdict:
-    return PathVerdict(kind=PathVerdict.KIND_PUBLISHED_PORT, verdict=verdict, reason=reason, port=port)
+def _through(end: End, port: types.PublishedPort, verdict: Verdict.ValueType, reason: str) -> PathVerdict:
+    kind = PathVerdict.KIND_PUBLISHED_PORT
+    return PathVerdict(kind=kind, verdict=verdict, reason=reason, port=port, publisher=end.spec.name)

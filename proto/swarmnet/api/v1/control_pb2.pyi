@@ -1432,10 +1432,13 @@ class PathVerdict(_message.Message):
     VERDICT_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     PORT_FIELD_NUMBER: _builtins.int
+    PUBLISHER_FIELD_NUMBER: _builtins.int
     kind: Global___PathVerdict.Kind.ValueType
     verdict: _flows_pb2.Verdict.ValueType
     reason: _builtins.str
     """for display; the wording may change"""
+    publisher: _builtins.str
+    """the name of that port's service; since 0.8.0"""
     @_builtins.property
     def port(self) -> _types_pb2.PublishedPort:
         """for KIND_PUBLISHED_PORT"""
@@ -1447,10 +1450,11 @@ class PathVerdict(_message.Message):
         verdict: _flows_pb2.Verdict.ValueType = ...,
         reason: _builtins.str = ...,
         port: _types_pb2.PublishedPort | None = ...,
+        publisher: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["port", b"port"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "port", b"port", "reason", b"reason", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "port", b"port", "publisher", b"publisher", "reason", b"reason", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

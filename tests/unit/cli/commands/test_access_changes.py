@@ -42,6 +42,14 @@ def test_mode_change_and_check_name_the_nodes_that_do_not_confirm(run, answers, 
     assert W2_IS_LATE + reason in run("policy check web db:80", 2).err
 
 
+def test_check_of_a_workers_address_names_the_late_node_of_the_ports_service(run, swarm, answers):
+    local.set_version(swarm.state, CURRENT)
+    local.edit(swarm.state, types.Node, "node-w2", lambda n: setattr(n, "address", "192.0.2.2:7946"))
+    run("service update -d --publish-add published=80,target=80,mode=host,from=10.0.0.0/8 db")
+    answers["node-w2"].error = "it has no session with the managers"
+    assert W2_IS_LATE in run("policy check web 192.0.2.2:80", 2).err
+
+
 def test_down_node_is_named_although_its_tasks_were_given_up(run, swarm, answers):
     local.edit(swarm.state, types.Node, "node-w2", lambda n: setattr(n, "state", types.NODE_STATE_DOWN))
     local.edit(swarm.state, types.Task, "t2", lambda t: setattr(t, "state", types.TASK_STATE_ORPHANED))

@@ -146,6 +146,7 @@ def check(session: Session, source: str, target: str) -> None:
     elif not outcomes:
         echo(f"unreachable: {source} and {destination} share no network {wanted.network}".rstrip())
     ends = {destination} if is_client else {source} if is_egress else {source, destination}
+    ends |= {each.publisher for each in others if each.publisher}
     networks = [each.network for each in verdicts if model.ATTACHED in ends]
     confirm_policy(session.manager, services=sorted(ends - {model.ATTACHED}), networks=networks)
     if outcomes <= {flows_pb2.VERDICT_DENIED}:
