@@ -15,6 +15,7 @@ from tests.unit.worker.test_worker_local import QuietKernel, host, info, manager
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.doctor import abilities as doctor
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.identity.session_proof import is_renewal_signed_by, is_signed_by
@@ -116,6 +117,17 @@ async def test_new_root_causes_a_signed_renewal_that_is_saved(session, host, man
     session.assign(assignment(manager, root_certificate_pem=manager.roots_pem.decode()))
     await until(lambda: file.read_bytes() != before)
     assert is_renewal_signed_by(manager.renewals[0], session.hello.signing_key)
+
+
+async def test_doctor_calls_missing_esp_a_problem_only_while_the_swarm_may_need_it(host, manager):
+    async def is_shown_as(label):
+        return ("ESP", label) in {(each.subject, each.label) for each in doctor.findings(await info(stub))}
+
+    async with host.up() as stub:
+        stream = await joined(stub, manager)
+        assert await is_shown_as("problem")
+        stream.assign(assignment(manager, needs_no_esp=True))
+        await poll(partial(is_shown_as, "hint"))
 
 
 async def test_higher_cluster_version_has_the_key_listed(session, manager):

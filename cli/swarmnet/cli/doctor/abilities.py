@@ -36,7 +36,7 @@ def findings(worker: LocalInfo | None, ip_version: int = 4) -> Iterator[Finding]
             yield from condition_findings((each, "this host", "", None) for each in blocks)
         elif ability is Ability.ESP:
             message = f"tasks of encrypted networks are not placed here: {row.reason}"
-            yield Finding("ESP", message, "problem", fix)
+            yield Finding("ESP", message, "ok" if info.needs_no_esp else "problem", fix)
         elif not row.available and ability is not Ability.SWAPPINESS:  # which no host with cgroup v2 has
             message = f"{ability.lacking}: {row.reason}"
             yield Finding(row.name, message, "problem" if ability is Ability.BALANCING else "ok", fix)

@@ -17,6 +17,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.identity.roles import is_being_promoted
 from swarmnet.core.ids import service_mark
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S
+from swarmnet.core.network.changes.encrypting import needs_esp
 from swarmnet.core.network.faults.beside_docker import IMPORTED_LABEL
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
@@ -120,6 +121,7 @@ class Assignments:
         self._vouchers = Vouchers(state)
         self._common = _common(state.cluster())
         self._attachable = {e.meta.id: _outline(e) for e in state.all(types.Network) if e.attachable}
+        self._needing_esp = {each.meta.id for each in state.all(types.Network) if needs_esp(each)}
 
     def note(self, events: Iterable[Event]) -> set[str] | None:
         """Apply changes of the state. Return the ids of the nodes whose assignment may differ now, or None
@@ -139,6 +141,7 @@ class Assignments:
                 node_ids.update(concerned)
                 if event.kind is types.Network:
                     node_ids.update(self._note_attachable(event))
+                    affects_all |= self._note_encryption(event)
                 elif event.kind is types.Service:
                     new = cast("types.Service | None", event.new)
                     affects_all |= self._images.replace(_changed(event).meta.id, new)
@@ -156,6 +159,16 @@ class Assignments:
         else:
             self._attachable[id_] = outline
         return [each.meta.id for each in self._state.all(types.Node) if each.capabilities.docker_driver]
+
+    def _note_encryption(self, event: Event) -> bool:
+        """Handle a network's change. Report whether the swarm has begun or ceased to need ESP."""
+        was_needed = bool(self._needing_esp)
+        self._needing_esp.discard(_changed(event).meta.id)
+        if isinstance(event.new, types.Network) and needs_esp(event.new):
+            self._needing_esp.add(event.new.meta.id)
+        if has_changed := was_needed != bool(self._needing_esp):
+            self._bases.clear()
+        return has_changed
 
     def _note_endpoints(self) -> set[str]:
         """Invalidate the cached networks that a node joined or left. Return the ids of the nodes on them."""
@@ -346,6 +359,7 @@ class Assignments:
             drained=node.availability == types.AVAILABILITY_DRAIN,
             has_kept_images=not node.capabilities.network_only,
             departure=node.capabilities.departure,
+            needs_no_esp=not self._needing_esp,
         )
         if not is_lost(node):
             base.MergeFromString(b"".join(encoded_tasks))

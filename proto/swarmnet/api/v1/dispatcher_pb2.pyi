@@ -1380,6 +1380,7 @@ class Assignment(_message.Message):
     PUBLIC_ADDRESS_FIELD_NUMBER: _builtins.int
     INVENTORY_TAG_FIELD_NUMBER: _builtins.int
     PREPARATIONS_FIELD_NUMBER: _builtins.int
+    NEEDS_NO_ESP_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     node_id: _builtins.str
     node_index: _builtins.int
@@ -1416,6 +1417,8 @@ class Assignment(_message.Message):
     """With Hello.data_path_translated: the source of this session, if it can be the node's public address. Since 0.6.0"""
     inventory_tag: _builtins.int
     """changes with the leader, and when `networks` gains one; since 0.6.0"""
+    needs_no_esp: _builtins.bool
+    """no network is encrypted or being encrypted; since 0.8.0"""
     @_builtins.property
     def more_endpoint_public_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """also trusted, while that key is being replaced"""
@@ -1518,10 +1521,11 @@ class Assignment(_message.Message):
         public_address: _builtins.str = ...,
         inventory_tag: _builtins.int = ...,
         preparations: _abc.Iterable[Global___PreparationRequest] | None = ...,
+        needs_no_esp: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "departure", b"departure", "drained", b"drained", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "has_kept_images", b"has_kept_images", "heartbeat_period_ms", b"heartbeat_period_ms", "inventory_tag", b"inventory_tag", "kept_images", b"kept_images", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "preparations", b"preparations", "public_address", b"public_address", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_kept_images", b"removed_kept_images", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachable_networks", b"attachable_networks", "become_manager", b"become_manager", "blobs", b"blobs", "cluster_version", b"cluster_version", "data_path_port", b"data_path_port", "delta", b"delta", "departure", b"departure", "drained", b"drained", "ended_tasks", b"ended_tasks", "endpoint_public_key", b"endpoint_public_key", "gossip_peers", b"gossip_peers", "has_kept_images", b"has_kept_images", "heartbeat_period_ms", b"heartbeat_period_ms", "inventory_tag", b"inventory_tag", "kept_images", b"kept_images", "key_offer", b"key_offer", "keys", b"keys", "managers", b"managers", "more_endpoint_public_keys", b"more_endpoint_public_keys", "needs_no_esp", b"needs_no_esp", "networks", b"networks", "node_id", b"node_id", "node_index", b"node_index", "preparations", b"preparations", "public_address", b"public_address", "put_back", b"put_back", "removed_attachable_networks", b"removed_attachable_networks", "removed_ended_tasks", b"removed_ended_tasks", "removed_kept_images", b"removed_kept_images", "removed_tasks", b"removed_tasks", "root_certificate_pem", b"root_certificate_pem", "sealed_keys", b"sealed_keys", "sequence", b"sequence", "tasks", b"tasks", "voucher", b"voucher"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -311,6 +311,7 @@ class LocalInfo(_message.Message):
     VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
     ABILITIES_FIELD_NUMBER: _builtins.int
     DOWN_TASKS_FIELD_NUMBER: _builtins.int
+    NEEDS_NO_ESP_FIELD_NUMBER: _builtins.int
     role: _types_pb2.Role.ValueType
     """the kind of daemon"""
     state: _builtins.str
@@ -343,6 +344,8 @@ class LocalInfo(_message.Message):
     """manager: the host:port at which its own host reaches its API"""
     cluster_version: _builtins.int
     """as in Cluster; 0 while this daemon does not know it"""
+    needs_no_esp: _builtins.bool
+    """worker: its swarm has no encrypted network. Since 0.8.0"""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """worker: the known manager addresses"""
@@ -394,10 +397,11 @@ class LocalInfo(_message.Message):
         version_held_by: _abc.Iterable[_builtins.str] | None = ...,
         abilities: _abc.Iterable[_types_pb2.HostAbility] | None = ...,
         down_tasks: _abc.Iterable[Global___DownTask] | None = ...,
+        needs_no_esp: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abilities", b"abilities", "advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "down_tasks", b"down_tasks", "error", b"error", "esp_offload", b"esp_offload", "has_lanes", b"has_lanes", "local_address", b"local_address", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abilities", b"abilities", "advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "conditions", b"conditions", "data_path", b"data_path", "data_path_port", b"data_path_port", "down_tasks", b"down_tasks", "error", b"error", "esp_offload", b"esp_offload", "has_lanes", b"has_lanes", "local_address", b"local_address", "manager_id", b"manager_id", "managers", b"managers", "needs_no_esp", b"needs_no_esp", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -56,6 +56,15 @@ async def test_hello_registers_the_node_as_ready(bench: Bench) -> None:
     assert list(first.tasks) == list(first.networks) == []
 
 
+async def test_worker_without_tasks_learns_whether_any_network_needs_esp(bench: Bench) -> None:
+    worker = bench.worker(1)
+    await worker.until(lambda a: not a.needs_no_esp)
+    await bench.edit(types.Network, "net-net", lambda network: setattr(network, "encrypted", False))
+    await worker.until(lambda a: a.needs_no_esp)
+    await bench.put(local.network("other", "10.0.9.0/24", 9))
+    await worker.until(lambda a: not a.needs_no_esp)
+
+
 async def test_assignment_has_only_the_nodes_own_tasks_and_keys(bench: Bench) -> None:
     workers = [bench.worker(n) for n in (1, 2, 3)]
     for worker in workers:

@@ -314,7 +314,7 @@ async def test_docker_driver_is_sent_each_attachable_network_once(scene: Scene) 
     cache, merger, known, api = Assignments(scene.state, []), Merger(), None, scene.api
     create = control.CreateNetworkRequest
     for method, request, woken, sent, listed in (
-        (api.CreateNetwork, create(name="closed"), set(), ["open"], ["open"]),
+        (api.CreateNetwork, create(name="closed", options={"encrypted": ""}), set(), ["open"], ["open"]),
         (api.CreateNetwork, create(name="more", attachable=True), {W1}, ["more"], ["open", "more"]),
         (api.RemoveNetwork, control.GetRequest(ref="open"), {W1}, [], ["more"]),
     ):

@@ -119,7 +119,7 @@ class Membership:
         self._address_watch = AddressWatch(config, self._move, self._set_unreachable)
         self.cluster_version = UNKNOWN
         self.data_path_port = 0
-        self.has_lanes = False
+        self.has_lanes = self.needs_no_esp = False
         self._unreachable_reason = ""
         """The reason that other nodes cannot reach this one; empty if they can."""
         self._saved = saved_assignment.SavedAssignment(config.run_dir, pair_key.public)
@@ -453,7 +453,7 @@ class Membership:
     def _on_assignment(self, assignment: dispatcher.Assignment) -> None:
         """Hand an assignment to the components. They act on it only later, so their order does not matter."""
         self.cluster_version = assignment.cluster_version
-        self.data_path_port = assignment.data_path_port
+        self.data_path_port, self.needs_no_esp = assignment.data_path_port, assignment.needs_no_esp
         self.has_lanes = any(each.network.lane_indices for each in assignment.networks)
         attached = split_attachments(assignment)
         if self._config.network_only:  # managers before 0.3.0 ignore the setting

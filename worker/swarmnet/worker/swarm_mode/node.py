@@ -191,7 +191,7 @@ class Worker:
             info.manager_id = member.session.manager_id
             info.conditions.extend(member.conditions.current)
             info.abilities.extend(member.abilities.table)
-            info.esp_offload = member.esp_offload
+            info.esp_offload, info.needs_no_esp = member.esp_offload, member.needs_no_esp
             info.cluster_version = member.cluster_version
             info.data_path_port, info.has_lanes = member.data_path_port, member.has_lanes
             info.error = member.last_error
