@@ -73,6 +73,40 @@ def test_rules_are_installed_when_sockets_close_slowly() -> None:
     assert done.returncode == 0, done.stderr
 
 
+_ONE_THREAD_SCRIPT: Final = """
+import os, threading
+from swarmnet.worker.network.firewall import libnftables as nftables
+
+library, callers = nftables._library(), set()
+
+class Noting:
+    def __getattr__(self, name):
+        def call(*arguments):
+            callers.add(threading.get_ident())
+            return getattr(library, name)(*arguments)
+        return call
+
+def count_sockets():
+    return sum(line.split()[1] == "12" and line.split()[2] != "0" for line in open("/proc/net/netlink"))
+
+nftables._library, free = Noting, threading.Event()
+nftables._runner().submit(nftables._closing().submit, free.wait).result()
+for _ in range(3):
+    nftables.run("table inet some { chain out { oif != 1 accept; }; }")
+unclosed = count_sockets()
+free.set()
+nftables._closing().shutdown()
+print(len(callers), unclosed, count_sockets())
+"""
+
+
+def test_only_one_thread_calls_the_library_and_another_closes_its_sockets() -> None:
+    """All contexts share a cache of interfaces, which `oif` fills and the end of any context frees."""
+    command = ["unshare", "--net", sys.executable, "-c", _ONE_THREAD_SCRIPT]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout == "1 3 0\n", done.stderr
+
+
 _SIGNAL_SCRIPT: Final = """
 import os, signal
 from swarmnet.worker.network.firewall.libnftables import run

@@ -1,13 +1,14 @@
 """nftables inside sandboxes, through libnftables, because the nft command would cost a fork for each.
 
-The library uses select(2), which aborts the process on a descriptor above 1023. So it runs on threads with
-their own descriptor table.
+The library uses select(2), which aborts the process on a descriptor above 1023. So it runs on a thread with
+its own descriptor table. No other thread may call it, because all contexts share its cache of interfaces.
 """
 
 from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import os
 import signal
 import threading
@@ -24,7 +25,9 @@ from swarmnet.worker.network.overlay.namespaces import enter_namespace_of, in_na
 
 _CLONE_FILES: Final = 0x400
 _MAX_UNCLOSED: Final = 512
-"""Sockets open faster than they close, and the library aborts the process at descriptor 1024."""
+"""Sockets open faster than they close."""
+_FIRST_UNCLOSED: Final = 64
+"""Lower descriptors are left to the library, so that the number of its next socket is known."""
 _unclosed: Final = deque[Future[None]]()
 
 
@@ -54,11 +57,16 @@ def check_version() -> None:
 def _run(rules: str, caller: int) -> None:
     library = _library()
     with in_namespace_of(caller):
+        os.close(library_socket := os.open("/", os.O_PATH))  # the lowest free descriptor
         context = library.nft_ctx_new(0)
         library.nft_ctx_buffer_error(context)
         refused = library.nft_run_cmd_from_buffer(context, rules.encode())
         message = library.nft_ctx_get_error_buffer(context).decode(errors="replace")
-    _unclosed.append(_closing().submit(library.nft_ctx_free, context))
+    try:
+        duplicate = fcntl.fcntl(library_socket, fcntl.F_DUPFD_CLOEXEC, _FIRST_UNCLOSED)
+    finally:
+        library.nft_ctx_free(context)
+    _unclosed.append(_closing().submit(os.close, duplicate))  # only the last close blocks
     while _unclosed and (_unclosed[0].done() or len(_unclosed) > _MAX_UNCLOSED):
         _unclosed.popleft().result()
     if refused:
