@@ -73,6 +73,7 @@ def has_disks() -> bool:
 def prepare_lab(setup: Setup, folder: Path) -> list[str]:
     """Return the command that starts the lab, which logs to `folder`."""
     variables = Clocks.build(folder / "clocks", setup.hosts).environment() if setup.soak else {}
+    variables["PYTHONFAULTHANDLER"] = "1"  # a crash in a C library would leave nothing in the log
     lab = ["env", *map("=".join, variables.items()), str(Path(sys.executable).with_name("swarmnet"))]
     lab += ["lab", "run", f"--host={OUTSIDE}", f"--logs={folder}"]
     lab += [
