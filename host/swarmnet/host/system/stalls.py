@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -47,6 +48,17 @@ class StallClock:
         if self.thread_id and not status.get("State", "").startswith("R"):
             self.stuck_s += elapsed_s * (1 if self._progress in (None, progress) else _BUSY_WEIGHT)
         self._progress = progress
+
+
+def runnable_threads(pid: int) -> Iterator[int]:
+    """Yield the threads of a process and of its descendants that run, or wait for a CPU."""
+    processes = [str(pid)]
+    while processes:
+        with suppress(OSError):  # the process has ended
+            for thread in (_PROC / processes.pop() / "task").iterdir():
+                if _thread_status(int(thread.name)).get("State", "").startswith("R"):
+                    yield int(thread.name)
+                processes += (thread / "children").read_text().split()
 
 
 def _thread_status(thread_id: int) -> dict[str, str]:

@@ -86,7 +86,7 @@ class Backend(Protocol):
         """Return once a start that hangs can no longer run the task's command."""
 
     async def is_dying(self, run: Run) -> bool:
-        """Report whether the task has been killed, but has not exited."""
+        """Report whether the task has been killed, but is blocked in its exit."""
 
     async def undo_start(self, task_id: str, /) -> None:
         """Free the disk space that a failed start has taken."""

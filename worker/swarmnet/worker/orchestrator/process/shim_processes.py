@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from swarmnet.host.system.stalls import runnable_threads
 from swarmnet.worker.orchestrator.process.private import is_host_root_process
 
 _SHIM: Final = "shim.run()"
@@ -45,12 +46,16 @@ def is_exiting(pid: int) -> bool:
 
 
 def is_dying(pid: int) -> bool:
-    """Report whether a process is exiting or has SIGKILL pending, but still has a thread."""
+    """Report whether a process is ending but still has a thread, unless its end only waits for a CPU."""
     with suppress(OSError, IndexError):
-        if (stat := _stat(pid))[0] == b"Z":
-            return int(stat[_THREADS]) > 1
-        return bool(int(stat[_FLAGS]) & _PF_EXITING or int(stat[_PENDING]) & 1 << (signal.SIGKILL - 1))
+        stat = _stat(pid)
+        is_ending = int(stat[_THREADS]) > 1 if stat[0] == b"Z" else _is_killed(stat)
+        return is_ending and not any(_is_killed(_stat(thread)) for thread in runnable_threads(pid))
     return False
+
+
+def _is_killed(stat: list[bytes]) -> bool:
+    return bool(int(stat[_FLAGS]) & _PF_EXITING or int(stat[_PENDING]) & 1 << (signal.SIGKILL - 1))
 
 
 def parent_of(pid: int) -> int:
