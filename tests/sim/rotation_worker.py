@@ -138,6 +138,9 @@ class SimGossip:
     def unresponsive(self) -> frozenset[str]:
         return frozenset()
 
+    def doubted(self) -> frozenset[str]:
+        return frozenset()
+
     def versions(self, network_id: str) -> Mapping[str, int]:
         return {}
 

@@ -124,6 +124,7 @@ class Gossip:
     remote_versions: Mapping[str, int] = field(default_factory=dict)
     boots: int = 1
     alive: tuple[str, ...] = (PEER,)
+    late: tuple[str, ...] = ()
     seeds: list[tuple[str, str]] = field(default_factory=list)
     key: tuple[bytes, ...] = ()
     vouched: list[tuple[bytes, Mapping[str, bytes]]] = field(default_factory=list)
@@ -166,6 +167,9 @@ class Gossip:
 
     def unresponsive(self) -> frozenset[str]:
         return frozenset()
+
+    def doubted(self) -> frozenset[str]:
+        return frozenset(self.late)
 
     def versions(self, network_id: str) -> Mapping[str, int]:
         return self.remote_versions
@@ -422,6 +426,19 @@ async def test_confirmation_lists_task_states_and_unexpected_endpoints(bench: Be
     assert (answer.running_tasks, answer.ended_tasks) == ([], [TASK])
     uses = {each.id: each.use for each in answer.differences[0].endpoints}
     assert uses == {ENDPOINT.id: dispatcher.ENDPOINT_USE_FALLBACK}
+
+
+async def test_endpoint_is_not_confirmed_while_its_node_owes_gossip_an_answer(bench: Bench) -> None:
+    async def use() -> int:
+        question = dispatcher.AppliedQuestion(endpoints=[{"network_id": NET, "buckets": [0]}])
+        known = (await bench.agent.confirm(question)).differences[0].endpoints
+        return next(each.use for each in known if each.id == ENDPOINT.id)
+
+    bench.gossip.remote, bench.gossip.late = (ENDPOINT,), (PEER,)
+    await bench.after(assigned(task(NET)))
+    assert await use() == dispatcher.ENDPOINT_USE_FALLBACK
+    bench.gossip.late = ()
+    assert await use() == dispatcher.ENDPOINT_USE_SERVING
 
 
 def record_calls(monkeypatch: pytest.MonkeyPatch, calls: list[str], target: object, *methods: str) -> None:

@@ -39,7 +39,7 @@ class _EndpointUseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EndpointU
     ENDPOINT_USE_SERVING: _EndpointUse.ValueType  # 1
     """it gets new connections"""
     ENDPOINT_USE_FALLBACK: _EndpointUse.ValueType  # 2
-    """gossip no longer lists it; it serves if no other one does"""
+    """its node is silent or misses pings; other ones come first"""
 
 class EndpointUse(_EndpointUse, metaclass=_EndpointUseEnumTypeWrapper): ...
 
@@ -48,7 +48,7 @@ ENDPOINT_USE_IDLE: EndpointUse.ValueType  # 0
 ENDPOINT_USE_SERVING: EndpointUse.ValueType  # 1
 """it gets new connections"""
 ENDPOINT_USE_FALLBACK: EndpointUse.ValueType  # 2
-"""gossip no longer lists it; it serves if no other one does"""
+"""its node is silent or misses pings; other ones come first"""
 Global___EndpointUse: _TypeAlias = EndpointUse  # noqa: Y015
 
 class _TaskKind:

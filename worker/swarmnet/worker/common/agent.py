@@ -167,7 +167,7 @@ class Agent:
                 answer.running_tasks.append(task_id)
         for expected in question.endpoints:
             zone = self._network.zones.get(expected.network_id)
-            if zone is not None and (found := differences(zone, expected)).buckets:
+            if zone is not None and (found := differences(zone, expected, self._network.doubted)).buckets:
                 answer.differences.append(found)
         return answer
 

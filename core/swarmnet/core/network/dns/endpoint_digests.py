@@ -6,7 +6,7 @@ the buckets that differ, so the answer grows with the differences and not with t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from hashlib import blake2s
 from typing import NamedTuple
 from zlib import crc32
@@ -39,10 +39,15 @@ def bucket_of(endpoint_id: str, count: int) -> int:
     return crc32(endpoint_id.encode()) % count
 
 
-def differences(zone: Zone, expected: dispatcher.EndpointDigests) -> dispatcher.EndpointDifferences:
-    """Return the buckets in which the zone's endpoints differ from the expected ones, with their contents."""
+def differences(
+    zone: Zone, expected: dispatcher.EndpointDigests, doubted: Container[str] = ()
+) -> dispatcher.EndpointDifferences:
+    """Return the buckets in which the zone's endpoints differ from the expected ones, with their contents.
+
+    The endpoints of `doubted` nodes count as fallbacks, because a missed ping takes them out of balancing.
+    """
     rest = list(expected.buckets)
-    known = [(bucket_of(each.id, len(rest)), each) for each in _known_in(zone)]
+    known = [(bucket_of(each.id, len(rest)), each) for each in _known_in(zone, doubted)]
     for bucket, each in known:
         rest[bucket] ^= each.digest()
     return dispatcher.EndpointDifferences(
@@ -52,12 +57,11 @@ def differences(zone: Zone, expected: dispatcher.EndpointDigests) -> dispatcher.
     )
 
 
-def _known_in(zone: Zone) -> Iterator[Known]:
+def _known_in(zone: Zone, doubted: Container[str]) -> Iterator[Known]:
     for members in zone.members.values():
         silent = {each.id for each in members.unconfirmed} if members.silent is None else members.silent
         for each in members.confirmed + members.unconfirmed:
-            serving = (
-                dispatcher.ENDPOINT_USE_FALLBACK if each.id in silent else dispatcher.ENDPOINT_USE_SERVING
-            )
+            is_fallback = each.id in silent or each.node_id in doubted
+            serving = dispatcher.ENDPOINT_USE_FALLBACK if is_fallback else dispatcher.ENDPOINT_USE_SERVING
             use = serving if each.serving else dispatcher.ENDPOINT_USE_IDLE
             yield Known(each.id, each.node_id, use, each.names if can_be_renamed(each.id) else ())

@@ -306,6 +306,9 @@ class Gossip:
         """Return the suspects that have missed this node's latest ping. No event announces a change."""
         return self._swim.unresponsive
 
+    def doubted(self) -> frozenset[str]:
+        return self._swim.doubted()
+
     def networks_with(self, node_ids: frozenset[str]) -> list[str]:
         """Return the ids of the networks that any of these nodes is a peer on."""
         return [id_ for id_, each in self._networks.items() if not each.peers.isdisjoint(node_ids)]

@@ -125,6 +125,7 @@ class _Probe:
     timer: Handle
     nacks_expected: int = 0
     nacks: int = 0
+    is_late: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +215,11 @@ class Swim:
     def pending_pings(self) -> int:
         """Return the number of own and relayed pings that await an ack."""
         return len(self._probes) + len(self._relays)
+
+    def doubted(self) -> frozenset[str]:
+        """Return the members that are unresponsive, or become so unless a pending ping is answered."""
+        probes = (e for e in self._probes.values() if e.is_late or self.members.suspicion(e.target))
+        return self.unresponsive.union(each.target for each in probes)
 
     # Probe messages
 
@@ -483,7 +489,7 @@ class Swim:
             return
         others = [m for m in self.members.reachable() if m.state is State.ALIVE and m is not target]
         chosen = sample_up_to(self._randomness, others, self._timing.indirect_probes)
-        probe.nacks_expected = len(chosen)
+        probe.is_late, probe.nacks_expected = True, len(chosen)
         request = PingRequest(sequence, target.node_id).frame()
         for member in chosen:
             self._callbacks.send(member, request)

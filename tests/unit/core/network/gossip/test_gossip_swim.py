@@ -408,3 +408,22 @@ def test_suspect_is_unresponsive_only_while_it_misses_this_nodes_pings() -> None
     harness.run_until(10.0)
     assert harness.state("d") is State.DEAD
     assert not harness.swim.unresponsive
+
+
+def test_member_is_doubted_from_its_late_ack_until_it_answers() -> None:
+    harness = Harness("a")
+    harness.swim.start(0.0)
+
+    def run_until(has_happened) -> float:
+        while not has_happened():
+            harness.swim.tick(now := harness.swim.timers.next_deadline())
+        return now
+
+    run_until(lambda: harness.pings("a"))
+    assert not harness.swim.doubted(), "on a slow link, a ping is always on its way"
+    run_until(lambda: harness.tcp_probes)
+    assert (harness.swim.doubted(), harness.swim.unresponsive) == ({"a"}, set())
+    now = run_until(lambda: harness.swim.unresponsive)
+    assert harness.swim.doubted() == {"a"}
+    harness.receive_rumor("a", State.ALIVE, 1001, now=now)
+    assert not harness.swim.doubted()

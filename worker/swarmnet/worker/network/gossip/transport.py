@@ -177,6 +177,9 @@ class Gossip:
         """Return the members that are not yet declared dead, but are suspected and do not answer."""
         return self._unresponsive
 
+    def doubted(self) -> frozenset[str]:
+        return self._core.doubted()
+
     def versions(self, network_id: str) -> Mapping[str, int]:
         """Return the newest known version of each other node's endpoints, to save for `resume`."""
         return self._core.versions(network_id)

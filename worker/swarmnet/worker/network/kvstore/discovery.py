@@ -37,6 +37,9 @@ class StoreDiscovery:
     def unresponsive(self) -> frozenset[str]:
         return frozenset()
 
+    def doubted(self) -> frozenset[str]:
+        return frozenset()
+
     def versions(self, network_id: str) -> Mapping[str, int]:
         return {}
 
