@@ -23,6 +23,7 @@ from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.netlink.netlink import family_of
 
 FLUSH_FILTER = "for c in iptables ip6tables iptables-legacy ip6tables-legacy; do $c -F || true; done"
+FLUSH_NAT = FLUSH_FILTER.replace("-F", "-t nat -F")
 FLUSH_ALL = """nft flush ruleset
 for t in filter mangle nat; do iptables-legacy -t $t -F && ip6tables-legacy -t $t -F || exit; done"""
 
@@ -129,6 +130,32 @@ def test_firewall_flush_exposes_no_task(scene: Topology) -> None:
         assert task.recv(100) == b"the control"
     for at in scene.versions:
         assert connects(scene, worker, at.worker)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_flows_that_began_without_nat_recover_with_the_rules(scene: Topology, restarts: bool) -> None:
+    worker = scene.worker
+    (sandbox,) = scene.wanted.sandboxes
+    wanted = replace(
+        scene.wanted, sandboxes=(replace(sandbox, host_ports=(HostPort("udp", 8081, TASK_PORT),)),)
+    )
+    worker.apply(wanted)
+    for at, task, far in socket_pairs(scene):
+        run(worker, "sh", "-c", FLUSH_NAT)
+        with listening(scene.neighbour, at.neighbour, 9) as client:
+            client.sendto(b"early", (at.worker, 8081))
+            task.sendto(b"early", (at.neighbour, TASK_PORT))
+            assert far.recvfrom(100)[1][0] == at.task
+            if restarts:
+                worker.restart()
+                worker.apply(wanted)
+            else:
+                worker.run(worker.datapath.reconcile())
+                assert worker.run(worker.datapath.finish_changes())
+            task.sendto(b"late", (at.neighbour, TASK_PORT))
+            assert far.recvfrom(100)[1][0] == at.worker
+            client.sendto(b"late", (at.worker, 8081))
+            assert task.recv(100) == b"late"
 
 
 @pytest.mark.parametrize("scene", ["nftables"], indirect=True)

@@ -122,6 +122,9 @@ class HostPorts:
         notices, self._notices = self._notices, []
         return notices
 
+    def rules_returned(self) -> None:
+        self._flows.doubt_all()
+
     def sysctls(self) -> dict[str, int]:
         """Return the sysctl that published ports need. Without any, it must be off: no rule restricts it."""
         if self._done is None:

@@ -92,6 +92,13 @@ class PortFlows:
         if changed or was_held:
             self.retry()
 
+    def doubt_all(self) -> None:
+        """Check the flows of all ports, because their rules have been missing."""
+        with self._lock:
+            self._unfinished |= self._last.udp if self._last else frozenset()
+            self._holds += 1  # a running walk may have passed some of them
+        self.retry()
+
     def retry(self) -> None:
         if self._unfinished:
             self._scanner.submit(Urgency.TRAFFIC, self._delete)
