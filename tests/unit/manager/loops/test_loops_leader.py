@@ -284,11 +284,21 @@ async def test_a_service_runs_everywhere_without_waiting_for_a_timer(
 ) -> None:
     monkeypatch.setattr(Loop, "_wait", lambda _loop, changes, _due: changes.next())
     await swarm.start()
-    before = swarm.store.state.index
-    await swarm.store.transact(lambda t: t.put(local.service("web", 3, ["net-net"])))
-    await swarm.until(lambda: len(swarm.running()) == 3)
+    with swarm.store.subscribe(types.Service, types.Task) as changes:
+        await swarm.store.transact(lambda t: t.put(local.service("web", 3, ["net-net"])))
+        await swarm.until(lambda: len(swarm.running()) == 3)
+        writes = changes.take()
     assert {t.node_id for t in swarm.running()} == {"node-w1", "node-w2", "node-w3"}
-    assert swarm.store.state.index - before <= 8
+    assert sum(write.kind is types.Service for write in writes) == 2  # created, then given its address
+
+    def commits(state: int) -> list[int]:
+        return [write.index for write in writes if write.kind is types.Task and write.new.state == state]
+
+    for state in types.TASK_STATE_NEW, types.TASK_STATE_PENDING, types.TASK_STATE_ASSIGNED:
+        assert commits(state) == commits(state)[:1] * 3
+    # The workers' reports share a commit only if they arrive together.
+    assert len(commits(types.TASK_STATE_RUNNING)) == 3
+    assert len(writes) == 2 + 4 * 3
 
 
 async def test_keys_rotate_through_all_steps_by_the_workers_acknowledgements(swarm: Swarm) -> None:
