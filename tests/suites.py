@@ -29,9 +29,12 @@ _COSTLY_UNITS: Final = """
     sim/test_gossip_cut_off.py sim/test_gossip_forger.py sim/test_gossip_sim.py sim/test_leases_sim.py
     sim/test_raft_sim.py sim/test_gossip_bad_worker.py sim/test_gossip_direct.py sim/test_rotation_sim.py
     sim/test_slots_sim.py unit/core/network/test_paths.py unit/manager/cluster/test_released_state.py
-    unit/manager/raft
+    unit/manager/raft unit/cli/commands/test_migrate_from_docker.py unit/cli/commands/test_storage_kinds.py
+    unit/cli/commands/test_choice_of_copy.py unit/cli/commands/test_foreign_volumes.py
+    unit/cli/commands/test_volume_homes.py unit/cli/commands/test_volume_placement.py
 """
-"""The long simulations, Raft's tests and the tests of tools, which `make test` leaves to `test-extended`."""
+"""The long simulations, and the tests of Raft, tools, migration and volume placement, which `make test`
+leaves to `test-extended`."""
 _PLAIN_UNITS: Final = "-root -extended -explore"
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
 _STOCK: Final = "e2e/test_stock_kernel_lab.py"
