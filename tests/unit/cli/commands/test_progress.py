@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import cProfile
 import io
 import random
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -332,11 +332,16 @@ def test_event_costs_the_same_in_a_large_service() -> None:
     def count_calls(replicas):
         progress = _Loaded(_view(replicas), [_task(f"t{n}", n, RUNNING) for n in range(1, replicas)])
         assert not progress.done()
-        with cProfile.Profile() as profile:
+        files = []
+        # Not cProfile, which loses calls while another thread runs.
+        sys.setprofile(lambda frame, event, _: event == "call" and files.append(frame.f_code.co_filename))
+        try:
             progress.apply_event(_event(_task("t0", replicas, RUNNING)))
             assert progress.lines(bars=False) == [f"overall progress: {replicas} out of {replicas} tasks"]
             assert progress.done()
-        return sum(each.callcount for each in profile.getstats() if "convergence.py" in str(each.code))
+        finally:
+            sys.setprofile(None)
+        return sum(each.endswith("convergence.py") for each in files)
 
     assert 0 < count_calls(300) == count_calls(30)
 
