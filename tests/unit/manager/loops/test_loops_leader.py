@@ -284,7 +284,8 @@ async def test_a_service_runs_everywhere_without_waiting_for_a_timer(
 ) -> None:
     monkeypatch.setattr(Loop, "_wait", lambda _loop, changes, _due: changes.next())
     await swarm.start()
-    with swarm.store.subscribe(types.Service, types.Task) as changes:
+    # The new leader may still be raising the cluster version.
+    with swarm.store.subscribe(*(kind for kind in KINDS if kind is not types.Cluster)) as changes:
         await swarm.store.transact(lambda t: t.put(local.service("web", 3, ["net-net"])))
         await swarm.until(lambda: len(swarm.running()) == 3)
         writes = changes.take()
@@ -295,10 +296,11 @@ async def test_a_service_runs_everywhere_without_waiting_for_a_timer(
         return [write.index for write in writes if write.kind is types.Task and write.new.state == state]
 
     for state in types.TASK_STATE_NEW, types.TASK_STATE_PENDING, types.TASK_STATE_ASSIGNED:
-        assert commits(state) == commits(state)[:1] * 3
+        first, second, third = commits(state)
+        assert first == second == third
     # The workers' reports share a commit only if they arrive together.
     assert len(commits(types.TASK_STATE_RUNNING)) == 3
-    assert len(writes) == 2 + 4 * 3
+    assert len(writes) == 2 + 4 * 3  # the service, and four states of three tasks
 
 
 async def test_keys_rotate_through_all_steps_by_the_workers_acknowledgements(swarm: Swarm) -> None:
