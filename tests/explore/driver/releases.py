@@ -16,7 +16,7 @@ from swarmnet.cli.lab import cluster
 from swarmnet.cli.lab.daemons import Daemon
 from swarmnet.core.compat.version import CURRENT
 
-PREVIOUS: Final = "0.7.0"
+PREVIOUS: Final = "0.8.0"
 _PATH_FILE: Final = "previous-release"
 _INSTALLING: Final = threading.Lock()
 
