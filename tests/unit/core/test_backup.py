@@ -96,8 +96,8 @@ def test_frames_moved_repeated_or_left_over_are_refused() -> None:
 
 
 def test_unknown_format_is_named_in_the_error() -> None:
-    other = sealed()[:19] + b"\x08" + sealed()[20:]
-    with pytest.raises(InvalidArgument, match=r"has format 8, .* reads up to format 7"):
+    other = sealed()[:19] + b"\x09" + sealed()[20:]
+    with pytest.raises(InvalidArgument, match=r"has format 9, .* reads up to format 8"):
         backup.unseal(other, KEY)
     with pytest.raises(InvalidArgument, match="not a swarm backup"):
         backup.read_header(b"#!/bin/sh\necho this is something else entirely\n")

@@ -58,7 +58,7 @@ class BackupHeader(_message.Message):
     random: _builtins.bytes
     """32 random bytes that the manager generates for each file"""
     cluster_version: _builtins.int
-    """as in Cluster; the format version is 7 at 0.8, 6 at 0.7, 5 at 0.6, 4 at 0.5, 3 at 0.4, 2 at 0.3, and 1 before"""
+    """as in Cluster; the format version is 8 at 0.9, 7 at 0.8, 6 at 0.7, 5 at 0.6, 4 at 0.5, 3 at 0.4, 2 at 0.3, and 1 before"""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(

@@ -967,6 +967,7 @@ class RemoveNodeRequest(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     force: _builtins.bool
+    """also if it is not down, or has a slot's data; that slot then waits"""
     exact: _builtins.bool
     """as in GetRequest"""
     version: _builtins.int
@@ -2125,11 +2126,14 @@ class ServiceView(_message.Message):
     VOLUME_WAITS_FIELD_NUMBER: _builtins.int
     STALE_READERS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    STATEFUL_FIELD_NUMBER: _builtins.int
     desired: _builtins.int
     """the number of tasks that should be running now"""
     running: _builtins.int
     completed: _builtins.int
     """for a job: the completed tasks of its latest run"""
+    stateful: _builtins.bool
+    """by its spec, or as a single replica that writes to a node's own volume. Since 0.9.0"""
     @_builtins.property
     def service(self) -> _types_pb2.Service: ...
     @_builtins.property
@@ -2156,7 +2160,7 @@ class ServiceView(_message.Message):
 
     @_builtins.property
     def volume_waits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """why slots wait because of their volumes, unless in `waiting`; at most 5. Since 0.7.0"""
+        """why slots wait because of their storage, unless in `waiting`; at most 5. Since 0.7.0"""
 
     @_builtins.property
     def stale_readers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotOnNode]:
@@ -2181,10 +2185,11 @@ class ServiceView(_message.Message):
         volume_waits: _abc.Iterable[_builtins.str] | None = ...,
         stale_readers: _abc.Iterable[Global___SlotOnNode] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        stateful: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "stale_readers", b"stale_readers", "volume_waits", b"volume_waits", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "stale_readers", b"stale_readers", "stateful", b"stateful", "volume_waits", b"volume_waits", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2746,7 +2751,7 @@ class ChooseVolumeRequest(_message.Message):
     node: _builtins.str
     slot: _builtins.str
     empty_ref: _builtins.str
-    """Instead of `ref`: the volume or host directory whose data is gone from `node`, and may be empty. Since 0.8.0"""
+    """Instead of `ref`: the volume or host directory that may be empty on `node`. Since 0.8.0"""
     def __init__(
         self,
         *,

@@ -518,6 +518,7 @@ class SlotHome(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     RECOVERED_FIELD_NUMBER: _builtins.int
+    LOCATIONS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     slot: _builtins.int
     node_id: _builtins.str
@@ -527,6 +528,10 @@ class SlotHome(_message.Message):
     """the swarm was recovered since, so the slot may have moved"""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def locations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """its other writable mounts, as in VolumeReport.mounts. Since 0.9.0"""
+
     def __init__(
         self,
         *,
@@ -536,10 +541,11 @@ class SlotHome(_message.Message):
         volumes: _abc.Iterable[_builtins.str] | None = ...,
         task_id: _builtins.str = ...,
         recovered: _builtins.bool = ...,
+        locations: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "recovered", b"recovered", "service_id", b"service_id", "slot", b"slot", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["locations", b"locations", "node_id", b"node_id", "recovered", b"recovered", "service_id", b"service_id", "slot", b"slot", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -240,6 +240,28 @@ STORAGE_OWN_DISK: Storage.ValueType  # 5
 """like OWN, and the directory is a mount point"""
 Global___Storage: _TypeAlias = Storage  # noqa: Y015
 
+class _Content:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ContentEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Content.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CONTENT_FILES: _Content.ValueType  # 0
+    """a directory with files, or it was not examined"""
+    CONTENT_EMPTY: _Content.ValueType  # 1
+    """a directory without files"""
+    CONTENT_SINGLE_FILE: _Content.ValueType  # 2
+
+class Content(_Content, metaclass=_ContentEnumTypeWrapper):
+    """What a worker last saw at the source of a bind mount."""
+
+CONTENT_FILES: Content.ValueType  # 0
+"""a directory with files, or it was not examined"""
+CONTENT_EMPTY: Content.ValueType  # 1
+"""a directory without files"""
+CONTENT_SINGLE_FILE: Content.ValueType  # 2
+Global___Content: _TypeAlias = Content  # noqa: Y015
+
 class _Departure:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1484,22 +1506,26 @@ class ExpectedData(_message.Message):
     MOUNT_FIELD_NUMBER: _builtins.int
     MOUNTED_FIELD_NUMBER: _builtins.int
     MOUNTED_HERE_FIELD_NUMBER: _builtins.int
+    HAS_FILES_FIELD_NUMBER: _builtins.int
     mount: _builtins.int
     """index in ServiceSpec.mounts"""
     mounted: _builtins.bool
     """an empty local directory on which nothing is mounted does not count"""
     mounted_here: _builtins.bool
     """with `mounted`: nor does one with files, as this node had it mounted"""
+    has_files: _builtins.bool
+    """the slot had files in it on another node, so an empty one does not count. Since 0.9.0"""
     def __init__(
         self,
         *,
         mount: _builtins.int = ...,
         mounted: _builtins.bool = ...,
         mounted_here: _builtins.bool = ...,
+        has_files: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mount", b"mount", "mounted", b"mounted", "mounted_here", b"mounted_here"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_files", b"has_files", "mount", b"mount", "mounted", b"mounted", "mounted_here", b"mounted_here"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1520,6 +1546,7 @@ class VolumeCopy(_message.Message):
     REFILLED_FIELD_NUMBER: _builtins.int
     FOREIGN_FIELD_NUMBER: _builtins.int
     CONTAINER_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     docker: _builtins.bool
     """it belongs to the node's Docker engine, not to process tasks"""
@@ -1535,6 +1562,8 @@ class VolumeCopy(_message.Message):
     """another program created it, and no slot has written to it. Since 0.8.0"""
     container: _builtins.str
     """a running container that writes to it, and is no task. Since 0.8.0"""
+    content: Global___Content.ValueType
+    """in VolumeReport.mounts, for a bind mount that is not shared. Since 0.9.0"""
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeUser]:
         """the slots that last wrote to it, without jobs; at most 16"""
@@ -1551,10 +1580,11 @@ class VolumeCopy(_message.Message):
         refilled: _builtins.bool = ...,
         foreign: _builtins.bool = ...,
         container: _builtins.str = ...,
+        content: Global___Content.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bound", b"bound", "container", b"container", "docker", b"docker", "foreign", b"foreign", "missing_since", b"missing_since", "name", b"name", "refilled", b"refilled", "storage", b"storage", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bound", b"bound", "container", b"container", "content", b"content", "docker", b"docker", "foreign", b"foreign", "missing_since", b"missing_since", "name", b"name", "refilled", b"refilled", "storage", b"storage", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1625,18 +1655,36 @@ class StackFile(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OMITTED_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
+    COMMON_VOLUMES_FIELD_NUMBER: _builtins.int
+    COMMON_CONSTRAINTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def omitted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """IDs of the stack's services that it does not list; at most 1,000"""
 
+    @_builtins.property
+    def listed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """IDs of services that it is known to list, even if another service's `omitted` has them; at most 1,000. Since 0.9.0"""
+
+    @_builtins.property
+    def common_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The named volumes of the single replicas that share one with this service, directly or through others, and their
+        constraints. The first of them to start gets a node that suits all. At most 1,000 each. Since 0.9.0
+        """
+
+    @_builtins.property
+    def common_constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
         omitted: _abc.Iterable[_builtins.str] | None = ...,
+        listed: _abc.Iterable[_builtins.str] | None = ...,
+        common_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        common_constraints: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["omitted", b"omitted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["common_constraints", b"common_constraints", "common_volumes", b"common_volumes", "listed", b"listed", "omitted", b"omitted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1748,6 +1796,7 @@ class Node(_message.Message):
     RECOVERED_IN_USE_FIELD_NUMBER: _builtins.int
     RECOVERED_RUNNING_FIELD_NUMBER: _builtins.int
     RECOVERED_AT_FIELD_NUMBER: _builtins.int
+    HOST_RUNS_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     hostname: _builtins.str
     index: _builtins.int
@@ -1818,6 +1867,8 @@ class Node(_message.Message):
     """
     volumes_awaited: _builtins.bool
     """worker: it has not connected since the swarm was recovered. Since 0.7.0"""
+    host_runs: _builtins.bool
+    """Worker that is down: its host still answers, so its tasks may still run. Probed only if one of them writes data. Since 0.9.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -1896,10 +1947,11 @@ class Node(_message.Message):
         recovered_in_use: _abc.Iterable[_builtins.str] | None = ...,
         recovered_running: _abc.Iterable[Global___RunningSlot] | None = ...,
         recovered_at: _timestamp_pb2.Timestamp | None = ...,
+        host_runs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "last_networks", b"last_networks", "meta", b"meta", "recovered_at", b"recovered_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "last_networks", b"last_networks", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "recovered_at", b"recovered_at", "recovered_in_use", b"recovered_in_use", "recovered_running", b"recovered_running", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed", "volumes_awaited", b"volumes_awaited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "host_runs", b"host_runs", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "last_networks", b"last_networks", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "recovered_at", b"recovered_at", "recovered_in_use", b"recovered_in_use", "recovered_running", b"recovered_running", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed", "volumes_awaited", b"volumes_awaited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3128,8 +3180,9 @@ class ServiceSpec(_message.Message):
     loaded image.
     """
     stateful: _builtins.bool
-    """A slot never runs twice, and never leaves its named local volumes: it waits for its node until that is
-    removed. Refused with start-first. Changing it replaces no tasks. Since 0.6.0.
+    """True: a slot never runs twice, and never leaves its named local volumes. Refused with start-first. Since 0.6.0.
+    Unset: that holds for a single replica that writes to a node's own named volume; see ServiceView.stateful.
+    False: its tasks may start without their data. Since 0.9.0. Changing it replaces no tasks.
     """
     no_new_privileges: _builtins.bool
     """Setuid programs and file capabilities gain nothing, even if `cap_add` has SETUID. Without SETUID, that always
@@ -3298,15 +3351,17 @@ class ServiceSpec(_message.Message):
         platforms: _abc.Iterable[_builtins.str] | None = ...,
         image_digest: _builtins.str = ...,
         image_platforms: _abc.Iterable[_builtins.str] | None = ...,
-        stateful: _builtins.bool = ...,
+        stateful: _builtins.bool | None = ...,
         addresses: _abc.Iterable[Global___FixedAddress] | None = ...,
         no_new_privileges: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "endpoint", b"endpoint", "health", b"health", "limits", b"limits", "log_driver", b"log_driver", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "sent", b"sent", "stop_grace_period", b"stop_grace_period", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_stateful", b"_stateful", "dns", b"dns", "endpoint", b"endpoint", "health", b"health", "limits", b"limits", "log_driver", b"log_driver", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "sent", b"sent", "stateful", b"stateful", "stop_grace_period", b"stop_grace_period", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "no_init", b"no_init", "no_new_privileges", b"no_new_privileges", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stateful", b"stateful", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stateful", b"_stateful", "addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "no_init", b"no_init", "no_new_privileges", b"no_new_privileges", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stateful", b"stateful", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__stateful: _TypeAlias = _typing.Literal["stateful"]  # noqa: Y015
+    _WhichOneofArgType__stateful: _TypeAlias = _typing.Literal["_stateful", b"_stateful"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stateful) -> _WhichOneofReturnType__stateful | None: ...
 
 Global___ServiceSpec: _TypeAlias = ServiceSpec  # noqa: Y015
 

@@ -24,6 +24,7 @@ from swarmnet.core.compat.version import (
     V0_5,
     V0_6,
     V0_7,
+    V0_8,
     cluster_version,
     format_version,
     supported_version,
@@ -149,7 +150,8 @@ def test_features(version: int, other: types.Node, of_managers: bool, of_all: bo
 
 
 @pytest.mark.parametrize(
-    ("version", "format_"), [(V0_2, 1), (V0_3, 2), (V0_4, 3), (V0_5, 4), (V0_6, 5), (V0_7, 6), (CURRENT, 7)]
+    ("version", "format_"),
+    [(V0_2, 1), (V0_3, 2), (V0_4, 3), (V0_5, 4), (V0_6, 5), (V0_7, 6), (V0_8, 7), (CURRENT, 8)],
 )
 async def test_manager_applies_the_version_to_raft_and_its_directory(
     tmp_path: Path, version: int, format_: int
