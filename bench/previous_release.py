@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +16,7 @@ PREVIOUS: Final = "0.7.0"
 BASELINE: Final = "0.3.0"
 """The peer of figures without an absolute target. It stays fixed, so that small losses cannot add up."""
 MAX_SLOWDOWN: Final = 1.15
-_SYNC: Final = "sync --frozen --quiet --compile-bytecode --all-extras --python /usr/bin/python3"
+_SYNC: Final = "sync --frozen --quiet --compile-bytecode --all-extras"
 _AS_WHEEL: Final = "--dev --no-editable --reinstall-package swarmnet"
 """An editable installation would run the sources."""
 
@@ -38,6 +39,12 @@ def is_compiled(environment: Path = Path(sys.prefix)) -> bool:
     return any(environment.glob("lib/*/site-packages/swarmnet_*__mypyc*.so"))
 
 
+def _python_for(sources: Path) -> str:
+    """Return the interpreter for a release: the system's up to 0.7.0, and this environment's from 0.8.0."""
+    required = tomllib.loads((sources / "pyproject.toml").read_text())["project"]["requires-python"]
+    return "/usr/bin/python3" if required == ">=3.11" else sys.executable
+
+
 def install_release(release: str, *, compiled: bool = False) -> Path:
     """Install a release or commit if necessary, and return its `swarmnet` executable.
 
@@ -58,8 +65,8 @@ def install_release(release: str, *, compiled: bool = False) -> Path:
         subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
         uv = str(Path(sys.executable).with_name("uv"))
         variables = os.environ | {"HATCH_BUILD_NO_HOOKS": "0" if compiled else "1"}
-        options = f"{_SYNC} {_AS_WHEEL if compiled else '--no-dev'}"
-        subprocess.run([uv, *options.split()], cwd=folder, env=variables, check=True)
+        options = [*_SYNC.split(), *(_AS_WHEEL if compiled else "--no-dev").split()]
+        subprocess.run([uv, *options, "--python", _python_for(folder)], cwd=folder, env=variables, check=True)
         if not is_installed():
             sys.exit(
                 f"release {release} was installed without its compiled modules; `make setup` installs gcc"
