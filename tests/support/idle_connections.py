@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 
 @asynccontextmanager
@@ -26,6 +27,23 @@ async def idle(address: str, count: int, source: str = "") -> AsyncIterator[list
             for task in closed:
                 task.cancel()
             await asyncio.gather(*closed, return_exceptions=True)
+
+
+def count_accepted(address: str) -> int:
+    """Count the open connections that this process has accepted at `address`.
+
+    A client is connected as soon as it is in the kernel's backlog, which can be long before that.
+    """
+    port, count = int(address.rpartition(":")[2]), 0
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):  # closed meanwhile, no socket, or a listener
+            sock = socket.socket(fileno=descriptor)
+            try:
+                if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.getpeername():
+                    count += sock.getsockname()[1] == port
+            finally:
+                sock.detach()
+    return count
 
 
 async def _wait_closed(client: socket.socket) -> None:

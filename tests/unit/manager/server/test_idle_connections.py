@@ -10,8 +10,9 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-from tests.support.idle_connections import idle
+from tests.support.idle_connections import count_accepted, idle
 from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
@@ -61,7 +62,10 @@ async def test_a_port_takes_its_share_of_descriptors(
 
 @pytest.mark.parametrize("port", ["nodes", "bootstrap"])
 @pytest.mark.slow
-async def test_unauthenticated_connections_are_limited_per_address(port: str, tmp_path: Path) -> None:
+async def test_unauthenticated_connections_are_limited_per_address(
+    port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (4096, 4096))  # each port's share admits them all
     swarm, most = MadeUpSwarm(), 50
     async with (
         open_listeners(swarm, tmp_path) as listeners,
@@ -72,15 +76,16 @@ async def test_unauthenticated_connections_are_limited_per_address(port: str, tm
         limiter = ConnectionLimiter(frozenset({int(address.rpartition(":")[2])}), most)
         for peer in swarm.met:
             limiter.mark_authenticated(peer)
+        before = count_accepted(address)
         async with idle(address, 2 * most) as flood, idle(address, most, "127.0.0.2") as others:
+            # A connection that the first scan misses is no older than the late one, for the limiter.
+            await until(lambda: count_accepted(address) == before + 3 * most)
             await limiter.scan()
             assert not any(each.done() for each in flood)
             async with idle(address, 1) as late:
-                async with asyncio.timeout(TIMEOUT_S):
-                    # gRPC takes its time to accept the late one, and to close the others.
-                    while sum(each.done() for each in flood) <= most:
-                        await limiter.scan()
-                        await asyncio.sleep(0.01)
+                await until(lambda: count_accepted(address) == before + 3 * most + 1)
+                await limiter.scan()
+                await until(lambda: sum(each.done() for each in flood) > most)
                 await limiter.scan()
                 await get_cluster(channel)
                 assert len(set(swarm.met)) == 1, "the operator's connection was closed"
