@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
-PREVIOUS: Final = "0.7.0"
+PREVIOUS: Final = "0.8.0"
 BASELINE: Final = "0.3.0"
 """The peer of figures without an absolute target. It stays fixed, so that small losses cannot add up."""
 MAX_SLOWDOWN: Final = 1.15

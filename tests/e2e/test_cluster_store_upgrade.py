@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import threading
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,6 +18,7 @@ from tests.e2e.store_hosts import HOSTS
 from tests.e2e.store_releases import MixedHosts, running
 from tests.faults.hitless.measure import Streams
 from tests.faults.hitless.streams import Plan
+from tests.released_state.record_store import has_pair_keys
 from tests.support.timeouts import TIMEOUT_S
 from tests.support.waiting import eventually
 
@@ -31,7 +33,7 @@ from swarmnet.core.secret import SecretBytes
 
 pytestmark = [pytest.mark.kernel, pytest.mark.timeout(1800)]
 
-RELEASE: Final = os.environ.get("FROM") or "0.7.0"
+RELEASE: Final = os.environ.get("FROM") or "0.8.0"
 PROCESSES: Final = {"plain": "web", "secret": "db"}
 """The prefix of the process that each host has on each network."""
 _DATAGRAMS_PER_S: Final = 120.0
@@ -192,21 +194,29 @@ def _derivable_keys(
             yield esp_key(epoch, a.id, b.id, pair_secret, fallback=fallback).reveal()
 
 
-def test_hosts_upgrade_without_loss_and_switch_to_pair_keys_after_the_last(tmp_path: Path) -> None:
+def _old_release_has_pair_keys(hosts: MixedHosts) -> bool:
+    """Ask the old release for its number, because FROM may name a commit."""
+    number = re.search(r"\d+\.\d+\.\d+", hosts.ok("h1", "--version"))
+    assert number is not None
+    return has_pair_keys(number[0])
+
+
+def test_hosts_upgrade_without_loss_and_use_pair_keys_once_all_can(tmp_path: Path) -> None:
     with running(tmp_path, RELEASE) as hosts:
-        cluster = Cluster(hosts)
+        cluster, was_switched = Cluster(hosts), _old_release_has_pair_keys(hosts)
         with cluster.without_loss("upgrade", *HOSTS) as lookups:
-            cluster.check(is_switched=False)
+            cluster.check(is_switched=was_switched)
             for upgraded, asking in (("h1", "h3"), ("h2", "h2")):  # each release's CLI asks for a rotation
                 cluster.upgrade(upgraded, lookups)
                 cluster.add_process(upgraded, f"new-after-{upgraded}")
                 cluster.add_process("h3", f"old-after-{upgraded}")
                 cluster.rotate(asking)
-                cluster.check(is_switched=False)
+                cluster.check(is_switched=was_switched)
 
-            shared_keys = cluster.sa_keys()
+            earlier_keys = cluster.sa_keys()
             cluster.upgrade("h3", lookups)
-            cluster.wait_until_replaced(shared_keys)
+            if not was_switched:
+                cluster.wait_until_replaced(earlier_keys)
             cluster.check(is_switched=True)
 
             cluster.rotate("h3")

@@ -9,12 +9,13 @@ Record each release once, and never replace its file.
 from __future__ import annotations
 
 import json
+import struct
 import subprocess
 import sys
 import tempfile
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -43,6 +44,8 @@ class Recording:
     """The keys in h1's kernel, numbered."""
     addresses: Mapping[str, str]
     """The addresses that `attach` printed, by name."""
+    private_pair_keys: Mapping[str, bytes] = field(default_factory=dict)
+    """The keys in h1's run directory by epoch, without which `sa_keys` cannot be derived. Since 0.8.0."""
 
     def save(self, release: str) -> None:
         text = json.dumps(asdict(self), indent=1, default=lambda value: {"base64": b64encode(value).decode()})
@@ -56,6 +59,16 @@ class Recording:
 
 def has_ranges_and_ipv6(release: str) -> bool:
     return release != "0.1.0"
+
+
+def has_pair_keys(release: str) -> bool:
+    """Report whether a new cluster of this release authenticates its records and uses pair keys."""
+    return tuple(map(int, release.split("."))) >= (0, 8)
+
+
+def _private_pair_keys(hosts: MixedHosts) -> dict[str, bytes]:
+    (file,) = (hosts.lab.run_dir("h1") / "epoch-pair-keys").iterdir()
+    return {str(epoch): key for epoch, key in struct.iter_unpack("!Q32s", file.read_bytes()[32:])}
 
 
 def _record(release: str, hosts: MixedHosts) -> Recording:
@@ -87,6 +100,7 @@ def _record(release: str, hosts: MixedHosts) -> Recording:
         {host: file.read_bytes() for host, file in files.items()},
         {str(number): key for number, key in enumerate(sorted(hosts.sa_keys("h1")))},
         {f"{name}-{e}": own[e] for name, own in (("web", web), ("db", db)) for e in own},
+        _private_pair_keys(hosts) if has_pair_keys(release) else {},
     )
 
 

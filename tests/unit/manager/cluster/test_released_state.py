@@ -36,6 +36,7 @@ CLIENTS = {
     "0.5.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
     "0.6.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
     "0.7.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
+    "0.8.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
 }
 """The names of each release's clients, and whether they were removed. Release 0.1.0 kept no list."""
 

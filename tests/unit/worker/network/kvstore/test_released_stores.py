@@ -7,11 +7,13 @@ from itertools import permutations
 import pytest
 from tests.kv.host import new_public_key
 from tests.released_state.record import FOLDER as SWARMS
-from tests.released_state.record_store import HOSTS, Recording, has_ranges_and_ipv6
+from tests.released_state.record_store import HOSTS, Recording, has_pair_keys, has_ranges_and_ipv6
 
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key
+from swarmnet.core.network.keys.epoch_pair_keys import decode
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.kvstore.records import NETWORKS, ROOT, is_command, is_container
 from swarmnet.core.network.kvstore.sealing import parse_keys, read_scope
 from swarmnet.core.secret import SecretBytes
@@ -19,7 +21,6 @@ from swarmnet.worker.network.kvstore.registration import Registration
 from swarmnet.worker.network.kvstore.stores.store import ABSENT
 
 RELEASES = sorted(each.name.removesuffix(".tar.xz") for each in SWARMS.glob("*.tar.xz"))
-pytestmark = pytest.mark.parametrize("release", RELEASES)
 
 
 @pytest.fixture
@@ -78,16 +79,23 @@ def check_contents(host, recorded: Recording, release: str) -> None:
     assert attached == recorded.addresses
 
 
-def check_secrets(host, recorded: Recording) -> None:
+def check_secrets(host, recorded: Recording, release: str) -> None:
     """Check that the recorded epoch still gives the keys that the release had installed in the kernel."""
     (scope,) = host.keyring.of(host.registry.cache.network_ids)
     epoch = scope.epochs[0]
-    assert (epoch.number, epoch.derivation) == (2, types.KEY_DERIVATION_EPOCH)
+    derivation, pair_secret = types.KEY_DERIVATION_EPOCH, None
+    if has_pair_keys(release):
+        own = PairKey(SecretBytes(recorded.private_pair_keys["2"]))
+        published = decode(epoch.pair_keys)[record_of(recorded, "h2").index]
+        derivation, pair_secret = types.KEY_DERIVATION_PAIRS, own.secret_with(published)
+    assert (epoch.number, epoch.derivation) == (2, derivation)
     secret = EpochSecret(scope.scope, epoch.number, SecretBytes(epoch.secret))
     ids = [record_of(recorded, name).id for name in HOSTS]
-    assert {esp_key(secret, *ends).reveal() for ends in permutations(ids)} <= set(recorded.sa_keys.values())
+    derived = {esp_key(secret, *ends, pair_secret).reveal() for ends in permutations(ids)}
+    assert derived <= set(recorded.sa_keys.values())
 
 
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("is_reachable", [True, False])
 async def test_upgraded_host_keeps_its_identity_endpoints_and_keys(
     release, recorded, upgrade, store, is_reachable
@@ -97,16 +105,31 @@ async def test_upgraded_host_keeps_its_identity_endpoints_and_keys(
     assert (host.registry.host_id, host.presence.host.index) == (before.id, before.index)
     assert {each.name for each in host.endpoints.by_id.values()} == {"web-open", "web-private"}
     check_contents(host, recorded, release)
-    check_secrets(host, recorded)
+    check_secrets(host, recorded, release)
 
 
+@pytest.mark.parametrize("release", RELEASES)
 async def test_new_host_reads_the_whole_store(release, recorded, hosts) -> None:
     host = await hosts(3, *parse_keys(recorded.key_file))
     check_contents(host, recorded, release)
-    check_secrets(host, recorded)
+    check_secrets(host, recorded, release)
     assert (await host.run("open")).partition("/")[0] not in recorded.addresses.values()
 
 
+@pytest.mark.parametrize("release", [each for each in RELEASES if has_pair_keys(each)])
+async def test_authentication_and_pair_keys_stay_on_after_the_first_upgrade(recorded, upgrade) -> None:
+    host = await upgrade("h1")
+    cache = host.registry.cache
+    (network_id,) = cache.keys
+    await host.keyring.rotate(network_id)
+    await host.until(lambda: read_scope(cache.keys[network_id]).epochs[-1].number == 3)
+    assert read_scope(cache.keys[network_id]).epochs[-1].derivation == types.KEY_DERIVATION_PAIRS
+    assert cache.authenticates
+    before = shared.SharedNetworks.FromString(recorded.store[NETWORKS])
+    assert cache.networks.authentication == before.authentication
+
+
+@pytest.mark.parametrize("release", [each for each in RELEASES if not has_pair_keys(each)])
 async def test_authentication_and_pair_keys_start_after_the_last_upgrade(
     release, recorded, upgrade, store
 ) -> None:
@@ -127,4 +150,4 @@ async def test_authentication_and_pair_keys_start_after_the_last_upgrade(
         assert host.registry.cache.authenticates
         assert read_scope(host.registry.cache.keys[network_id]).paired_from == 4
         check_contents(host, recorded, release)
-        check_secrets(host, recorded)
+        check_secrets(host, recorded, release)
