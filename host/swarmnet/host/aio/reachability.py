@@ -1,4 +1,4 @@
-"""TCP probes that order managers by reachability.
+"""TCP probes that order managers by reachability, or tell whether a host runs.
 
 A host that is powered off or disconnected does not even refuse a connection. Callers therefore try each
 address once per round, unresponsive ones last, without waiting for them.
@@ -10,6 +10,8 @@ import asyncio
 import errno
 from collections.abc import AsyncGenerator, Iterable
 from enum import StrEnum
+from ipaddress import ip_address
+from itertools import compress
 from typing import Final
 
 from swarmnet.core.errors import InvalidArgument
@@ -57,6 +59,23 @@ async def probe_addresses(addresses: Iterable[str]) -> AsyncGenerator[tuple[str,
             yield address, Port.SILENT
     finally:
         await cancel_and_wait(*probes.values())
+
+
+async def answering_hosts(addresses: Iterable[str], timeout_s: float) -> set[str]:
+    """Return each IP:port whose host accepts or refuses a connection in time. A local error is no answer."""
+
+    async def answers(address: str) -> bool:
+        try:
+            host, port = hostport.split(address, 0)
+            async with asyncio.timeout(timeout_s):
+                _, writer = await asyncio.open_connection(str(ip_address(host)), port)
+        except (InvalidArgument, ValueError, OSError) as error:
+            return isinstance(error, ConnectionRefusedError)
+        writer.close()
+        return True
+
+    unique = set(addresses)
+    return set(compress(unique, await asyncio.gather(*map(answers, unique))))
 
 
 async def _probe(address: str) -> Port:

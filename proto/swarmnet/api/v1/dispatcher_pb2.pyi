@@ -5,6 +5,7 @@ isort:skip_file
 
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
@@ -815,6 +816,7 @@ class Question(_message.Message):
     HOPS_FIELD_NUMBER: _builtins.int
     FLOWS_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
     IS_DISK_WORK_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """copied into the Answer"""
@@ -846,6 +848,8 @@ class Question(_message.Message):
     def flows(self) -> _flows_pb2.FlowsQuestion: ...
     @_builtins.property
     def applied(self) -> Global___AppliedQuestion: ...
+    @_builtins.property
+    def hosts(self) -> Global___HostsQuestion: ...
     def __init__(
         self,
         *,
@@ -863,13 +867,14 @@ class Question(_message.Message):
         hops: _health_pb2.HopsQuestion | None = ...,
         flows: _flows_pb2.FlowsQuestion | None = ...,
         applied: Global___AppliedQuestion | None = ...,
+        hosts: Global___HostsQuestion | None = ...,
         is_disk_work: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "hosts", b"hosts", "images", b"images", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "is_disk_work", b"is_disk_work", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "exec", b"exec", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "hosts", b"hosts", "id", b"id", "images", b"images", "is_disk_work", b"is_disk_work", "logs", b"logs", "probe", b"probe", "question", b"question", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_question: _TypeAlias = _typing.Literal["encryption", "probe", "logs", "execution", "usage", "volumes", "images", "exec", "health", "reach", "hops", "flows", "applied"]  # noqa: Y015
+    _WhichOneofReturnType_question: _TypeAlias = _typing.Literal["encryption", "probe", "logs", "execution", "usage", "volumes", "images", "exec", "health", "reach", "hops", "flows", "applied", "hosts"]  # noqa: Y015
     _WhichOneofArgType_question: _TypeAlias = _typing.Literal["question", b"question"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_question) -> _WhichOneofReturnType_question | None: ...
 
@@ -895,6 +900,7 @@ class Answer(_message.Message):
     APPLIED_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     IN_PROGRESS_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     error: _builtins.str
     """why the question could not be answered"""
@@ -928,6 +934,10 @@ class Answer(_message.Message):
     def applied(self) -> Global___AppliedAnswer:
         """since 0.5.0"""
 
+    @_builtins.property
+    def hosts(self) -> Global___HostsAnswer:
+        """since 0.9.0"""
+
     def __init__(
         self,
         *,
@@ -947,14 +957,67 @@ class Answer(_message.Message):
         applied: Global___AppliedAnswer | None = ...,
         cause: _builtins.str = ...,
         in_progress: _builtins.bool = ...,
+        hosts: Global___HostsAnswer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "encryption", b"encryption", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "hosts", b"hosts", "images", b"images", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "cause", b"cause", "encryption", b"encryption", "error", b"error", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "id", b"id", "images", b"images", "in_progress", b"in_progress", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "cause", b"cause", "encryption", b"encryption", "error", b"error", "execution", b"execution", "flows", b"flows", "health", b"health", "hops", b"hops", "hosts", b"hosts", "id", b"id", "images", b"images", "in_progress", b"in_progress", "logs", b"logs", "probes", b"probes", "reach", b"reach", "usage", b"usage", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Answer: _TypeAlias = Answer  # noqa: Y015
+
+@_typing.final
+class HostsQuestion(_message.Message):
+    """Asks whether the hosts of silent workers still run, for Node.host_runs. The worker opens a TCP connection to each
+    address, and sends nothing. Since 0.9.0.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the Node.address of each such worker, as IP:port"""
+
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostsQuestion: _TypeAlias = HostsQuestion  # noqa: Y015
+
+@_typing.final
+class HostsAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """those that accepted or refused the connection"""
+
+    def __init__(
+        self,
+        *,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostsAnswer: _TypeAlias = HostsAnswer  # noqa: Y015
 
 @_typing.final
 class AppliedQuestion(_message.Message):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from collections.abc import Iterator
 from contextlib import aclosing
@@ -68,3 +69,22 @@ async def test_later_addresses_are_not_probed_while_hosts_respond(
             assert await anext(round_) == (open_, Port.WORTH_TRYING)
         with pytest.raises(BlockingIOError):
             other.accept()
+
+
+async def test_host_answers_by_accepting_or_refusing(open_: str) -> None:
+    refusing = f"127.0.0.1:{free_port()}"
+    unusable = [open_.replace("127.0.0.1", "localhost"), "127.0.0.1", ""]
+    assert await reachability.answering_hosts([open_, refusing, *unusable], TIMEOUT_S) == {open_, refusing}
+
+
+async def test_silence_is_no_answer(silent: str) -> None:
+    assert not await reachability.answering_hosts([silent], 0.05)
+
+
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.EPERM, errno.EADDRNOTAVAIL, errno.EHOSTUNREACH])
+async def test_other_error_is_no_answer(code: int, open_: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object) -> None:
+        raise OSError(code, "failed")
+
+    monkeypatch.setattr(asyncio, "open_connection", fail)
+    assert not await reachability.answering_hosts([open_], TIMEOUT_S)

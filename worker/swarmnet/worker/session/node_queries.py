@@ -1,4 +1,4 @@
-"""Answers to node queries, which operators send through the managers.
+"""Answers to node queries, which the managers send, mostly for operators.
 
 Only exec, volume removal and image management change anything on the node.
 """
@@ -26,7 +26,8 @@ from swarmnet.core.errors import Cause, SwarmnetError
 from swarmnet.core.limits import DISK_WORK_TIMEOUT_S, NODE_QUERY_TIMEOUT_S
 from swarmnet.core.network.faults.stray_plaintext import Sender
 from swarmnet.core.network.keys.epochs import Role
-from swarmnet.core.text.timestamps import stamp
+from swarmnet.core.text.timestamps import seconds, stamp
+from swarmnet.host.aio.reachability import answering_hosts
 from swarmnet.worker.network.ipsec.probes import PeerProbes
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
 from swarmnet.worker.network.ipsec.xfrm import SaUse
@@ -121,6 +122,9 @@ async def _dispatch(
         reply.health.CopyFrom(await handlers.read_health())
     elif question.HasField("reach"):
         reply.reach.CopyFrom(await handlers.try_reach(question.reach.network_ids))
+    elif question.HasField("hosts"):
+        timeout_s = seconds(question.hosts.timeout)
+        reply.hosts.addresses.extend(await answering_hosts(question.hosts.addresses, timeout_s))
     elif (kind := question.WhichOneof("question") or "") in (known := handlers.by_kind()):
         getattr(reply, kind).CopyFrom(await known[kind](getattr(question, kind)))
     else:
