@@ -13,11 +13,13 @@ from itertools import islice
 from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.identity.node_status import absence_of, set_node_message
 from swarmnet.core.limits import HEARTBEATS_MISSED_DOWN
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE, reconnect_limit_s
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
+from swarmnet.manager.dispatcher.running_hosts import RunningHosts
 from swarmnet.manager.dispatcher.uplink import Link, Uplink
 from swarmnet.manager.loops.loop import Batch
 
@@ -78,10 +80,14 @@ class Liveness:
 
     A worker that announced a restart has a longer timeout. The silence after any announced departure is no
     evidence that this host is cut off.
+
+    The commit that marks a worker down also says whether its host still runs, since tasks are replaced at
+    once. So `hosts` are probed while their workers are merely quiet.
     """
 
     def __init__(self, uplink: Uplink) -> None:
         self._uplink = uplink
+        self.hosts = RunningHosts(FIND_LEADER_S)
         self._changes: Changes = unknown_changes
         self._has_read = False
         self._timeout = HeartbeatTimeout()
@@ -108,6 +114,7 @@ class Liveness:
 
     def begin(self, changes: Changes | None = None) -> None:
         """Forget all workers' heartbeats on becoming leader. Without `changes`, each pass reads all nodes."""
+        self.hosts.clear()
         self._changes = changes or unknown_changes
         self._has_read = False
         self._timeout = HeartbeatTimeout()
@@ -187,6 +194,11 @@ class Liveness:
         last = self._last_contact.get(node_id)
         return last is not None and now < last + self._timeout.limit_s
 
+    def recently_heard(self, now: float) -> list[str]:
+        """Return the workers that have missed no heartbeat."""
+        recently = now - _OUTAGE_BEATS * self._timeout.period_s
+        return [node_id for node_id, last in self._last_contact.items() if last > recently]
+
     @contextmanager
     def processing(self, node_id: str) -> Iterator[None]:
         """Keep the node from timing out while one of its messages is being processed."""
@@ -207,6 +219,7 @@ class Liveness:
         updates = _NodeUpdates(transaction)
         dues = [
             self._detect_isolation(transaction, now),
+            self._watch_hosts(updates, now),
             self._mark_down(updates, self._last_contact, now),
             self._mark_down(updates, self._never_seen, now, FIND_LEADER_S),
         ]
@@ -236,6 +249,7 @@ class Liveness:
             self._has_read = True
             changed = set(transaction.ids(types.Node))
             changed |= self._last_contact.keys() | self._never_seen.keys() | self._stranded.keys()
+            changed |= self.hosts.flagged.keys()
         else:
             found = (event.new if event.new is not None else event.old for event in events)
             changed = {each.meta.id for each in found if each is not None}
@@ -243,6 +257,7 @@ class Liveness:
             self._track(node_id, transaction.peek(types.Node, node_id), now)
 
     def _track(self, node_id: str, node: types.Node | None, now: float) -> None:
+        self.hosts.track(node_id, node, now)
         self._unknown.discard(node_id)
         self._excused.pop(node_id, None)
         self._local.discard(node_id)
@@ -264,6 +279,33 @@ class Liveness:
                 self._excused[node_id] = node.stand_in_node_id
         if self._uplink.is_local(node):
             self._local.add(node_id)
+
+    def _watch_hosts(self, updates: _NodeUpdates, now: float) -> float | None:
+        """Choose the hosts to probe, and clear `host_runs` where it has expired. Return the next check."""
+        if not is_enabled(updates.transaction, Feature.SINGLE_WRITERS):
+            return None
+        hosts, quiet_s = self.hosts, _OUTAGE_BEATS * self._timeout.period_s
+        quiet: list[str] = []
+        dues: list[float | None] = []
+        for silent in self._last_contact, self._never_seen, self._stranded:
+            due, next_at = _due(silent, lambda since: since + quiet_s, now)
+            quiet += due
+            dues.append(next_at)
+        hosts.choose(updates.transaction, quiet, self._timeout.period_s)
+        if hosts.flagged and self._may_be_cut_off(now):
+            hosts.excuse(now)
+        for node_id in hosts.flagged:
+            if now < (until := hosts.runs_until(node_id)):
+                dues.append(until)
+            else:
+                updates.clear_host_runs(node_id)
+        if quiet or hosts.flagged:
+            dues.append(now + hosts.round_s)  # changes of tasks and services do not wake this loop
+        return min((each for each in dues if each is not None), default=None)
+
+    def _may_be_cut_off(self, now: float) -> bool:
+        is_isolated = self._isolation is not None and now < self._isolation.until
+        return is_isolated or self._uplink.check(()) is Link.DOWN
 
     def _mark_down(
         self, updates: _NodeUpdates, silent: Mapping[str, float], now: float, finding_s: float = 0.0
@@ -288,7 +330,7 @@ class Liveness:
                 departure = self._departures.get(each, types.DEPARTURE_NONE)
                 since = datetime.now(UTC) - timedelta(seconds=now - silent[each])
                 why = reasons.get(departure, f"no heartbeat since {since:%Y-%m-%d %H:%M:%S} UTC")
-                updates.all([each], types.NODE_STATE_DOWN, why)
+                updates.all([each], types.NODE_STATE_DOWN, why, host_runs=now < self.hosts.runs_until(each))
         return now + _PROCESSING_RECHECK_S if due else next_at
 
     def _mark_excused(self, updates: _NodeUpdates, now: float) -> None:
@@ -347,6 +389,7 @@ class _NodeUpdates:
         stranded: bool = False,
         absence: types.Absence.ValueType = types.ABSENCE_UNSPECIFIED,
         stand_in: str = "",
+        host_runs: bool = False,
     ) -> None:
         for node_id in node_ids:
             if self._batch.full:
@@ -358,9 +401,17 @@ class _NodeUpdates:
             if stored != (state, stranded, absence, stand_in):
                 changed = self.transaction.edit(node)
                 changed.state, changed.stranded, changed.stand_in_node_id = state, stranded, stand_in
+                changed.host_runs = host_runs
                 set_node_message(changed, message, absence)
                 self.transaction.put(changed)
                 self._batch.add(changed)
+
+    def clear_host_runs(self, node_id: str) -> None:
+        if not self._batch.full and (node := self.transaction.get(types.Node, node_id)) is not None:
+            changed = self.transaction.edit(node)
+            changed.host_runs = False
+            self.transaction.put(changed)
+            self._batch.add(changed)
 
 
 def _due(

@@ -1,4 +1,4 @@
-"""Node queries: operators' questions to workers, sent over their dispatcher sessions with a timeout."""
+"""Node queries: the leader's questions to workers, sent over their dispatcher sessions with a timeout."""
 
 from __future__ import annotations
 
