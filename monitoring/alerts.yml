@@ -57,6 +57,12 @@ groups:
         annotations:
           summary: "{{ $value }} workers are down"
           fix: "Run `swarmnet status` to list them. Remove permanently lost workers with `swarmnet node rm`."
+      - alert: SwarmnetSlotWaitsForData
+        expr: max by (service) (swarmnet_waiting_slots) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Service {{ $labels.service }} waits for its data, or for the node that has it"
+          fix: "Run `swarmnet status` for the node, and for the command that lets the service go on."
       - alert: SwarmnetWorkerAlone
         expr: swarmnet_worker_session_up == 0
         for: 2m

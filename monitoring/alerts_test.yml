@@ -14,7 +14,16 @@ tests:
         values: 1 stale
       - series: swarmnet_node_condition{instance="m1", kind="conntrack_full", node="w2", subject="other programs"}
         values: 1 stale
+      - series: swarmnet_waiting_slots{instance="m1", service="db"}
+        values: 1 stale
     alert_rule_test:
+      - alertname: SwarmnetSlotWaitsForData
+        eval_time: 0s
+        exp_alerts:
+          - exp_labels: {severity: warning, service: db}
+            exp_annotations:
+              summary: Service db waits for its data, or for the node that has it
+              fix: "Run `swarmnet status` for the node, and for the command that lets the service go on."
       - alertname: SwarmnetConntrackNearlyFull
         eval_time: 0s
         exp_alerts:

@@ -32,6 +32,7 @@ _COSTLY_UNITS: Final = """
     unit/manager/raft unit/cli/commands/test_migrate_from_docker.py unit/cli/commands/test_storage_kinds.py
     unit/cli/commands/test_choice_of_copy.py unit/cli/commands/test_foreign_volumes.py
     unit/cli/commands/test_volume_homes.py unit/cli/commands/test_volume_placement.py
+    unit/cli/commands/test_single_writers.py
 """
 """The long simulations, and the tests of Raft, tools, migration and volume placement, which `make test`
 leaves to `test-extended`."""

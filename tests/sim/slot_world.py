@@ -16,6 +16,7 @@ from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.preparation import requested_node
 from swarmnet.core.orchestrator.slots import updates
 from swarmnet.core.orchestrator.slots.volumes import records
+from swarmnet.core.orchestrator.storage import location_of, writable_mounts
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.objects import copy_of
 from swarmnet.manager.dispatcher.assigned_tasks import fill_task
@@ -36,6 +37,10 @@ class Host:
     records: types.VolumeReport = field(default_factory=types.VolumeReport)
     shared: set[str] = field(default_factory=set)
     """The sources of the mounts that are on shared storage here."""
+    files: set[str] = field(default_factory=set)
+    """The sources of the mounts that have files here. Each task leaves some, unless they are in `idle`."""
+    idle: set[str] = field(default_factory=set)
+    single_files: set[str] = field(default_factory=set)
     lingering: set[str] = field(default_factory=set)
     """The ids of the tasks that take their time to stop."""
 
@@ -56,6 +61,19 @@ class Host:
             index: types.STORAGE_SHARED if mount.source in self.shared else types.STORAGE_OWN
             for index, mount in enumerate(task.spec.mounts)
         }
+
+    def lacks_files(self, task):
+        needed = {task.spec.mounts[each.mount].source for each in task.expected_data if each.has_files}
+        return needed - self.files - self.shared
+
+    def look_into(self, scanned, tasks):
+        in_use = {mount.source for task in tasks for mount in task.spec.mounts}
+        contents = dict.fromkeys(self.idle - self.files - in_use, types.CONTENT_EMPTY)
+        contents |= dict.fromkeys(self.single_files, types.CONTENT_SINGLE_FILE)
+        for source, content in contents.items():
+            location = location_of(types.Mount(type=types.MOUNT_TYPE_BIND, source=source))
+            for record in (each for each in scanned.mounts if each.name == location):
+                record.content = content
 
     def lose_volumes(self):
         """Delete the volumes as another program would."""
@@ -112,7 +130,10 @@ class World:
                 host.end(id_, types.TASK_STATE_FAILED, host_restarted=True)
             elif id_ not in host.results and id_ not in host.processes and host.is_sick:
                 host.end(id_, types.TASK_STATE_REJECTED, host_fault=True)
+            elif id_ not in host.results and id_ not in host.processes and host.lacks_files(task):
+                host.end(id_, types.TASK_STATE_REJECTED, host_fault=True, reason=types.TASK_REASON_VOLUME)
             elif id_ not in host.results and id_ not in host.processes:
+                host.files |= {mount.source for mount in writable_mounts(task.spec)} - host.idle
                 host.processes[id_] = task
                 self.starts.append(task)
                 if host.starts_as > RUNNING:
@@ -154,6 +175,7 @@ class World:
         scanned = records.updated(known, found, started)
         running = filter(None, (records.running_slot(each, scanned) for each in tasks))
         self._keep_engines_view(host, scanned)
+        host.look_into(scanned, tasks)
         host.volumes, host.records = list(scanned.copies), records.with_running(scanned, running)
         if (report := records.report(host.records)) != node.capabilities.volumes:
             node.capabilities.volumes.CopyFrom(report)
@@ -191,9 +213,9 @@ class World:
             node.capabilities.conditions.add(kind=types.CONDITION_KIND_CANNOT_RUN_TASKS, subject=reason)
         local.commit(self.state, lambda t: t.put(node), self.now)
 
-    def mark_down(self, name):
+    def mark_down(self, name, *, host_runs=False):
         self.hosts[name].is_connected = False
-        self.set_node(name, state=types.NODE_STATE_DOWN, absence=0, stand_in_node_id="")
+        self.set_node(name, state=types.NODE_STATE_DOWN, absence=0, stand_in_node_id="", host_runs=host_runs)
 
     def excuse(self, name, stand_in):
         self.hosts[name].is_connected = False
@@ -207,7 +229,7 @@ class World:
     def reconnect(self, name):
         self.hosts[name].is_connected = True
         self.announce(name, types.DEPARTURE_NONE)
-        self.set_node(name, state=types.NODE_STATE_READY, absence=0, stand_in_node_id="")
+        self.set_node(name, state=types.NODE_STATE_READY, absence=0, stand_in_node_id="", host_runs=False)
 
     def set_spec(self, name, **fields):
         local.edit(self.state, types.Service, f"svc-{name}", lambda service: _with(service.spec, fields))

@@ -17,6 +17,7 @@ from swarmnet.core.orchestrator.failure_advice import (
     was_last_failure_a_crash,
 )
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
+from swarmnet.core.orchestrator.mounts import is_single_writer
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.orchestrator.task_display import state_name, task_name
 from swarmnet.core.orchestrator.tasks import is_ended, is_running
@@ -241,7 +242,8 @@ class Convergence:
 
     def _holds_up_slot(self, task: types.Task) -> bool:
         """Report whether a slot waits for this unreachable task, even if the task is outdated or surplus."""
-        is_kept = task.desired_state == types.TASK_STATE_RUNNING or self._service.spec.stateful
+        spec = self._service.spec
+        is_kept = task.desired_state == types.TASK_STATE_RUNNING or spec.stateful or is_single_writer(spec)
         return bool(task.slot) and task.unreachable and is_kept
 
     def _is_converged(self, task: types.Task) -> bool:

@@ -177,8 +177,6 @@ replace every task before the first failure is reported.
 """
 TASK_HISTORY: Final = 5
 MAX_TASK_HISTORY: Final = 100
-REBOOT_WAIT_S: Final = 600.0
-"""How long a single replica waits for the node that has its volumes, after an announced shutdown."""
 MAX_OMITTED_SERVICES: Final = 1000
 NODE_DESCRIPTION_BYTES: Final = 64 * 1024
 """The largest hello, or report of capabilities, that the managers accept from a worker."""

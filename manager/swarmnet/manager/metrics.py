@@ -17,6 +17,7 @@ from prometheus_client.core import (
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
 from swarmnet.core.network.faults.conditions import current, kind_name, subject_of
+from swarmnet.core.orchestrator.slots.volumes.waits import waiting_tasks
 from swarmnet.core.orchestrator.task_table import all_tasks
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import seconds
@@ -55,6 +56,7 @@ class SwarmReading:
     certificates_end_s: Mapping[tuple[str], float]
     lifetime_s: float
     conditions: Mapping[tuple[str, str, str, str], int] = field(default_factory=dict)
+    waiting_slots: Mapping[tuple[str], int] = field(default_factory=dict)
 
 
 async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) -> SwarmReading:
@@ -83,7 +85,10 @@ async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) 
         waiting[name,] = len(waiting_for(scope.meta.id))
         if scope.HasField("due_at"):
             due[name,] = seconds(scope.due_at)
+    services = (each for each in list(state.all(types.Service)) if each.spec.mounts or each.spec.stateful)
+    slots = {(each.spec.name,): len(waiting_tasks(state, each)) async for each in in_slices(services)}
     return SwarmReading(
+        waiting_slots={name: count for name, count in slots.items() if count},
         workers=_by_state_name(types.NodeState, "NODE_STATE_", +workers),
         tasks=_by_state_name(types.TaskState, "TASK_STATE_", tasks) | unreachable,
         rotations_due_s=due,
@@ -157,6 +162,9 @@ def _swarm_metrics(swarm: SwarmReading) -> Iterator[Metric]:
         waiting=swarm.waiting,
     )
     yield gauges("tasks", "Tasks of the swarm; `unreachable` on a silent node.", ("state",), swarm.tasks)
+    yield gauges(
+        "waiting_slots", "Slots that wait for their data or its node.", ("service",), swarm.waiting_slots
+    )
     yield gauges("certificate_expiry_timestamp_seconds", "Certificate expiry time.", ("node",), ends_s)
     yield GaugeMetricFamily(
         "swarmnet_certificate_lifetime_seconds",

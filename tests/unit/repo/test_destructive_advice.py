@@ -159,7 +159,7 @@ REVIEWED: Final = {
         "cli/doctor/swarm_health.py",
         "Another node has joined as",
     ): "Only if it is the same host, which keeps its volumes. `node rm` names those that it lacks.",
-    ("core/orchestrator/slots/machine.py", "the service is stateful"): "The message names the loss of data.",
+    ("core/orchestrator/slots/machine.py", "Only if its host is off"): "The slot then waits for its data.",
     ("core/orchestrator/slots/volumes/exclusive.py", ". Bring that node"): "Only for a host that is off.",
     ("manager/control/networks.py", "Try again when that node"): "Only for a worker that is down and lost.",
     ("cli/commands/node.py", "The worker of {} stays"): "The manager is out of Raft, or `node rm` refuses.",

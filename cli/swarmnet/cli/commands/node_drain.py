@@ -20,7 +20,6 @@ from swarmnet.core.orchestrator.attached import is_external
 from swarmnet.core.orchestrator.failure_advice import failure_advice, has_crashed, image_advice
 from swarmnet.core.orchestrator.impairments import cut_off_nodes
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.preparation import requested_node
 from swarmnet.core.orchestrator.slots.nodes import is_restarting
@@ -47,6 +46,7 @@ class Drain:
         self._node_id = node.meta.id
         self._nodes = {node.meta.id: node}
         self._cut_off: set[str] = set()
+        self._stateful: set[str] = set()
         self._leaving: dict[_Key, types.Task] = {}
         self._tasks: dict[_Key, dict[str, types.Task]] = defaultdict(dict)
 
@@ -87,6 +87,8 @@ class Drain:
 
     def load(self, manager: Manager) -> None:
         self._add_nodes(each.node for each in manager.ListNodes(control_pb2.ListNodesRequest()).nodes)
+        services = manager.ListServices(control_pb2.ListRequest()).services
+        self._stateful = {e.service.meta.id for e in services if e.stateful or e.service.spec.stateful}
         self._tasks.clear()
         for task in manager.ListTasks(control_pb2.ListTasksRequest()).tasks:
             self._add(task)
@@ -139,10 +141,10 @@ class Drain:
             _replacement(later, self._cut_off) if first.slot and not is_job(first.spec) else (_Move.DONE, "")
         )
         if (here := next(filter(self._is_here, tasks), None)) is None:
-            if first.spec.stateful and self._node.drained_by_force:
+            if first.service_id in self._stateful and self._node.drained_by_force:
                 return move, "; ".join(filter(None, ["may still be shutting down", text]))
             return move, text or "stopped"
-        if here.unreachable and (here.spec.stateful or not here.unkillable):
+        if here.unreachable and (here.service_id in self._stateful or not here.unkillable):
             return _Move.FAILED, f"may still run: {here.message}"
         if is_waiting(here):
             advice = f". {wait_advice(here)}" if here.eviction_wait_is_quorum else ""
@@ -185,8 +187,8 @@ def _replacement(tasks: list[types.Task], cut_off: Collection[str]) -> tuple[_Mo
     elif (is_ended(new) and not new.host_fault) or new.unreachable:
         return _Move.FAILED, f"its replacement does not run: {new.message}"
     elif not is_placed(new) and (code := reason_of(new)) and code != types.TASK_REASON_PREDECESSOR:
-        if new.spec.stateful and local_volumes(new.spec) and code != types.TASK_REASON_NO_NODE:
-            return _Move.DONE, "stays with its data, and is stopped until the node is active"
+        if code == types.TASK_REASON_VOLUME:
+            return _Move.DONE, f"stays with its data, and is stopped: {new.message}"
         return _Move.DONE, f"its replacement is pending: {new.message}"
     if not is_running(new):
         return _Move.UNDER_WAY, "its replacement is starting" if is_placed(new) else _preparation(new)

@@ -174,9 +174,9 @@ def rm(session: Session, volumes: tuple[str, ...], node: str, force: bool) -> No
 def choose(session: Session, name: str, slot: str, node: str, empty: bool) -> None:
     """Choose the copy of a volume on which a waiting or stopped slot starts.
 
-    A stateful slot waits if several nodes have its volume and the swarm cannot tell which is current. The
-    other copies are kept. It also waits if its volume is gone, until you accept an empty one with --empty.
-    For a slot that is scaled away, the choice applies when it next starts.
+    A slot waits if the node with its data is away or was removed, if its volume is gone, or if the swarm
+    cannot tell which copy is current. The other copies are kept. VOLUME can also be the source of a bind
+    mount. For a slot that is scaled away, the choice applies when it next starts.
 
     \b
     Example:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.ids import STACK_LABEL
+from swarmnet.core.orchestrator.slots.volumes.protection import is_stateful
 from swarmnet.core.store.objects import copy_of
 from swarmnet.core.store.state import State
 
@@ -56,7 +57,8 @@ class LastRules:
 def task_rules(spec: types.ServiceSpec, earlier: types.ServiceSpec | None = None) -> types.ServiceSpec:
     """Return the part of a service's spec that its running tasks follow, with `earlier`'s host ports too."""
     rules = types.ServiceSpec(name=spec.name, allow_to=spec.allow_to, egress_policy=spec.egress_policy)
-    rules.stateful = spec.stateful
+    if spec.HasField("stateful"):
+        rules.stateful = spec.stateful
     if spec.restart.ByteSize():
         rules.restart.CopyFrom(spec.restart)
     rules.endpoint.ports.extend((_host_ports(earlier) | _host_ports(spec)).values())
@@ -73,7 +75,13 @@ def ruling_spec(state: State, task: types.Task) -> types.ServiceSpec:
 def update_rules(state: State, task: types.Task) -> None:
     """Give a copy of a task its current egress rules, host port sources, restart policy and `stateful`."""
     spec, ruling = task.spec, ruling_spec(state, task)
-    spec.stateful = ruling.stateful
+    service = state.get(types.Service, task.service_id)
+    if ruling.stateful or (service is not None and is_stateful(state, service)):
+        spec.stateful = True
+    elif ruling.HasField("stateful"):
+        spec.stateful = False
+    else:
+        spec.ClearField("stateful")
     if spec.restart != ruling.restart:
         spec.restart.CopyFrom(ruling.restart)
     if (spec.allow_to, spec.egress_policy) != (ruling.allow_to, ruling.egress_policy):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -10,12 +10,13 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job, is_single
 from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
-from swarmnet.core.orchestrator.placement import Placement, slot_key
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.destination import Destination, Destinations
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
-from swarmnet.core.orchestrator.slots.volumes.expected import last_without_data
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
 from swarmnet.core.orchestrator.slots.volumes.names import slot_task
+from swarmnet.core.orchestrator.slots.volumes.protection import is_stateful, service_of
+from swarmnet.core.orchestrator.slots.volumes.waits import waiting_tasks
 from swarmnet.core.orchestrator.task_display import describe_left_behind, return_advice
 from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_running, is_wanted
@@ -28,7 +29,7 @@ _MAX_WAITS: Final = 5
 
 def waiting_slots(state: State, service: types.Service, now: float) -> Iterator[control.SlotOnNode]:
     """Yield the slots of a stateful service whose node is silent, or cannot take their next task."""
-    if not service.spec.stateful:
+    if not is_stateful(state, service):
         return
     placement, destinations = state.get_index(Placement), Destinations(Transaction(state), now)
     for task in placement.tasks_of(service.meta.id).values():
@@ -45,21 +46,9 @@ def waiting_slots(state: State, service: types.Service, now: float) -> Iterator[
 
 def volume_waits(state: State, view: control.ServiceView) -> list[str]:
     """Return why the first few slots wait because of their volumes, except those in `view.waiting`."""
-    known, placement = {e.slot for e in view.waiting}, state.get_index(Placement)
-    service_id = view.service.meta.id
-    pending = (
-        e for e in placement.unplaced_of(service_id).values() if reason_of(e) == types.TASK_REASON_VOLUME
-    )
-    vacant = (task for task in pending if placement.serving_predecessor(task) is None)
-    waiting = {slot_key(each): each for each in vacant if each.slot not in known}
-    for failed in placement.service_load(service_id).setbacks.values():
-        if reason_of(failed) == types.TASK_REASON_VOLUME and _is_retried(failed, placement.in_slot(failed)):
-            waiting.setdefault(slot_key(failed), failed)
-    return [f"{SlotName(e.spec.name, e.slot)}: {e.message}" for e in islice(waiting.values(), _MAX_WAITS)]
-
-
-def _is_retried(rejected: types.Task, in_slot: Sequence[types.Task]) -> bool:
-    return last_without_data(in_slot) is rejected and any(map(is_wanted, in_slot))
+    known = {each.slot for each in view.waiting}
+    others = (task for task in waiting_tasks(state, view.service) if task.slot not in known)
+    return [f"{SlotName(e.spec.name, e.slot)}: {e.message}" for e in islice(others, _MAX_WAITS)]
 
 
 def stale_readers(state: State, service: types.Service, now: float) -> Iterator[control.SlotOnNode]:
@@ -110,8 +99,9 @@ def slot_hint(state: State, task: types.Task) -> str:
         return task.message
     if task.stand_in == types.STAND_IN_EXTRA:
         return "it has an extra task until its unreachable one returns or is replaced"
-    spec = (state.get(types.Service, task.service_id) or task).spec
-    if _is_pending(task) and (spec.stateful or reason_of(task) == types.TASK_REASON_VOLUME):
+    service = service_of(state, task)
+    spec = service.spec
+    if _is_pending(task) and (reason_of(task) == types.TASK_REASON_VOLUME or is_stateful(state, service)):
         return task.message
     if not is_wanted(task):
         return task.volume_warning if is_job(spec) else ""

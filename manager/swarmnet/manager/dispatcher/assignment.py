@@ -26,6 +26,7 @@ from swarmnet.core.network.keys.skipped_nodes import skipped
 from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.last_rules import task_rules
+from swarmnet.core.orchestrator.mounts import is_single_writer
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.preparation import requested_node
 from swarmnet.core.orchestrator.slots.nodes import is_lost, is_restarting
@@ -235,6 +236,7 @@ class Assignments:
         if self._common == before:
             return False
         self._bases.clear()
+        self._tasks = AssignedTasks(self._state)  # the cluster version decides which are stateful
         return True
 
     def _invalidate_network(self, network_id: str) -> set[str]:
@@ -274,7 +276,7 @@ class Assignments:
         old, new = cast("types.Service | None", event.old), cast("types.Service | None", event.new)
         service_id = _changed(event).meta.id
         node_ids: set[str] = set()
-        if old is None or new is None or task_rules(old.spec) != task_rules(new.spec):
+        if old is None or new is None or _ruling_part(old.spec) != _ruling_part(new.spec):
             tasks = list(filter(is_on_node, self._state.get_index(Placement).tasks_of(service_id).values()))
             node_ids = {each.node_id for each in tasks}
             self._tasks.forget(tasks)
@@ -519,6 +521,11 @@ def _as_peer(node: types.Node | None) -> tuple[object, ...] | None:
         drained,
         down and node.meta.version,
     )
+
+
+def _ruling_part(spec: types.ServiceSpec) -> object:
+    """Return the part of a service's spec that changes what its running tasks are told."""
+    return task_rules(spec), is_single_writer(spec)
 
 
 def _common(cluster: types.Cluster | None) -> _Common:

@@ -17,8 +17,10 @@ from swarmnet.core.compat import wording
 from swarmnet.core.errors import FailedPrecondition, NoLeader, PermissionDenied, Unauthenticated
 from swarmnet.core.identity.clients import CLIENT_KINDS, is_client_accepted, known_client
 from swarmnet.core.identity.roles import wanted_role
+from swarmnet.core.orchestrator.last_rules import update_rules
 from swarmnet.core.orchestrator.leader_contact import unconfirmed_details
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.store.objects import copy_of
 from swarmnet.core.store.state import Event, State
 from swarmnet.host.aio.cancellation import Cancellable
 from swarmnet.manager.identity import NODE_ROLES, Caller, current_caller
@@ -84,11 +86,14 @@ def check_confirmed(state: State, node_id: str) -> None:
     """Raise FailedPrecondition if the node is a worker that no operator has confirmed since a restore."""
     node = state.get(types.Node, node_id)
     if node is not None and node.unconfirmed:
+        tasks = list(map(copy_of, state.get_index(Placement).tasks_on(node_id).values()))
+        for task in tasks:
+            update_rules(state, task)
         raise FailedPrecondition(
             wording.UNCONFIRMED_WORKER,
             hint=f"Run `swarmnet node update --availability active {node_id}` on a manager. The worker's "
             "tasks keep running meanwhile.",
-        ).with_details(**unconfirmed_details(state.get_index(Placement).tasks_on(node_id).values()))
+        ).with_details(**unconfirmed_details(tasks))
 
 
 def check_may_join(state: State, node_id: str) -> None:

@@ -452,31 +452,11 @@ class SlotHomes(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    @_typing.final
-    class RebootsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.float
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.float = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     HOMES_FIELD_NUMBER: _builtins.int
     LEFT_FIELD_NUMBER: _builtins.int
     LEFT_BEFORE_FIELD_NUMBER: _builtins.int
     HAS_LEFT_FIELD_NUMBER: _builtins.int
-    REBOOTS_FIELD_NUMBER: _builtins.int
+    DIRECTORIES_FIELD_NUMBER: _builtins.int
     has_left: _builtins.bool
     """`left` is complete; false from 0.6.0"""
     @_builtins.property
@@ -488,8 +468,8 @@ class SlotHomes(_message.Message):
         """`left` as it was when the swarm was recovered"""
 
     @_builtins.property
-    def reboots(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """by node id: Unix time of the last step of an announced shutdown"""
+    def directories(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotHome]:
+        """For each service's first slot, the node on which it last ran, with its writable bind mounts as `volumes`. Since 0.9.0"""
 
     def __init__(
         self,
@@ -498,11 +478,11 @@ class SlotHomes(_message.Message):
         left: _abc.Iterable[_types_pb2.LeftVolume] | None = ...,
         left_before: _abc.Iterable[_types_pb2.LeftVolume] | None = ...,
         has_left: _builtins.bool = ...,
-        reboots: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        directories: _abc.Iterable[Global___SlotHome] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_left", b"has_left", "homes", b"homes", "left", b"left", "left_before", b"left_before", "reboots", b"reboots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directories", b"directories", "has_left", b"has_left", "homes", b"homes", "left", b"left", "left_before", b"left_before"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -518,7 +498,7 @@ class SlotHome(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     RECOVERED_FIELD_NUMBER: _builtins.int
-    LOCATIONS_FIELD_NUMBER: _builtins.int
+    LEFT_NODE_IDS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     slot: _builtins.int
     node_id: _builtins.str
@@ -529,8 +509,8 @@ class SlotHome(_message.Message):
     @_builtins.property
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
-    def locations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """its other writable mounts, as in VolumeReport.mounts. Since 0.9.0"""
+    def left_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """in `directories`: the nodes that an operator moved the slot from"""
 
     def __init__(
         self,
@@ -541,11 +521,11 @@ class SlotHome(_message.Message):
         volumes: _abc.Iterable[_builtins.str] | None = ...,
         task_id: _builtins.str = ...,
         recovered: _builtins.bool = ...,
-        locations: _abc.Iterable[_builtins.str] | None = ...,
+        left_node_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["locations", b"locations", "node_id", b"node_id", "recovered", b"recovered", "service_id", b"service_id", "slot", b"slot", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["left_node_ids", b"left_node_ids", "node_id", b"node_id", "recovered", b"recovered", "service_id", b"service_id", "slot", b"slot", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

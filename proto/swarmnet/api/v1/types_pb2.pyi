@@ -247,18 +247,18 @@ class _Content:
 class _ContentEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Content.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CONTENT_FILES: _Content.ValueType  # 0
-    """a directory with files, or it was not examined"""
+    """a directory that has files, or may: a task uses it, or it was not examined"""
     CONTENT_EMPTY: _Content.ValueType  # 1
-    """a directory without files"""
+    """a directory in which the last task has left no file"""
     CONTENT_SINGLE_FILE: _Content.ValueType  # 2
 
 class Content(_Content, metaclass=_ContentEnumTypeWrapper):
     """What a worker last saw at the source of a bind mount."""
 
 CONTENT_FILES: Content.ValueType  # 0
-"""a directory with files, or it was not examined"""
+"""a directory that has files, or may: a task uses it, or it was not examined"""
 CONTENT_EMPTY: Content.ValueType  # 1
-"""a directory without files"""
+"""a directory in which the last task has left no file"""
 CONTENT_SINGLE_FILE: Content.ValueType  # 2
 Global___Content: _TypeAlias = Content  # noqa: Y015
 

@@ -20,6 +20,7 @@ from swarmnet.manager.transitions.recovery import become_only_manager
 WRITE = "--mount=source=data,target=/srv"
 READ = f"{WRITE},readonly"
 DB = f"--stateful {WRITE}"
+CACHE = f"--stateful=false {WRITE}"
 JOB = "--mode=replicated-job"
 GUESTS = [f"{JOB} {READ}", f"{JOB} {WRITE}", READ]
 
@@ -94,7 +95,7 @@ class Swarm(World):
         self.wait(30)
 
     def join(self, hostname, volumes):
-        self.hosts["new"] = Host(volumes=volumes)
+        self.hosts["new"] = Host(volumes=volumes, files={each.name for each in volumes})
         node = local.node("new", 9, hostname=hostname, capabilities={"cluster_version": CURRENT})
         local.commit(self.state, lambda t: t.put(node), self.now)
         self.wait(30)

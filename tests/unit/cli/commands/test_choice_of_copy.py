@@ -1,7 +1,7 @@
 """Which of several copies a new task takes, as "Choice of a copy" in docs/volume-reference.md states it."""
 
 import pytest
-from tests.unit.cli.commands.simulated_swarm import DB, JOB, READ, WRITE, Swarm, on
+from tests.unit.cli.commands.simulated_swarm import CACHE, DB, JOB, READ, WRITE, Swarm, on
 from tests.unit.fake_swarm import make_host
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -35,7 +35,7 @@ def give(swarm, node, *, stateful=True, **volumes):
 
 def leave_copy_on_w1(swarm):
     """Leave one copy behind on w1, and none elsewhere."""
-    swarm.create_on("w1", "old", WRITE)
+    swarm.create_on("w1", "old", CACHE)
     swarm.run("service update -d --constraint-add=node.hostname==w2 old")
     swarm.run("service rm old")
     give(swarm, "w2")
@@ -66,14 +66,14 @@ def test_one_own_copy_outranks_two_of_the_same_number(swarm):
 def test_replica_that_is_not_stateful_takes_one_of_equal_copies(swarm):
     give(swarm, "w2", data="")
     give(swarm, "w3", data="")
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     assert swarm.running_on("files") == ["w2"]
 
 
 def test_replica_that_is_not_stateful_does_not_wait_for_an_unused_copy(swarm):
     give(swarm, "w3", data="")
     swarm.mark_down("w3")
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     assert swarm.running_on("files") == ["w1"]
 
 
@@ -130,7 +130,10 @@ def test_copy_of_a_global_service_is_due_to_no_replica(swarm):
 def test_new_replica_does_not_take_the_copy_of_one_that_was_scaled_away(swarm):
     swarm.create("db", DB, "--replicas=2")
     swarm.run("service scale -d db=1")
-    swarm.run("node rm --force w1")
+    swarm.run("service scale -d db=0")
+    swarm.hosts["w1"].volumes = []
+    swarm.run("node update --availability=drain w1")
+    swarm.run("service scale -d db=1")
     assert swarm.slots("db") == {1: "w3"}
 
 
@@ -148,17 +151,17 @@ def test_new_replica_does_not_take_the_copy_of_one_that_was_scaled_away(swarm):
     ],
 )
 def test_only_a_successor_of_a_removed_writer_joins_a_copy_in_use(swarm, stayed, removed, new, joins):
-    swarm.create("stayed", WRITE, on("w3"), stayed)
-    swarm.create("s_removed", WRITE, on("w3"), removed)
+    swarm.create("stayed", CACHE, on("w3"), stayed)
+    swarm.create("s_removed", CACHE, on("w3"), removed)
     swarm.run("service rm s_removed")
-    swarm.create("new", WRITE, new)
+    swarm.create("new", CACHE, new)
     assert swarm.running_on("new") == ["w3" if joins else "w1"]
 
 
-def test_renamed_service_that_is_not_stateful_does_not_join_the_old_one(swarm):
-    swarm.create_on("w3", "old", WRITE, STACK)
-    swarm.create("new", WRITE, STACK)
-    assert swarm.running_on("new") == ["w1"]
+def test_renamed_service_that_is_not_stateful_does_not_wait_for_the_old_one(swarm):
+    swarm.create_on("w3", "old", CACHE, STACK)
+    swarm.create("new", CACHE, STACK)
+    assert swarm.running_on("new") == ["w3"]
 
 
 def test_further_replica_of_a_renamed_service_keeps_off_the_old_ones_copy(swarm):
@@ -271,7 +274,7 @@ def restore_after_reboot(swarm, *reporting):
     swarm.say_hello(*reporting)
 
 
-@pytest.mark.parametrize(("options", "nodes"), [(DB, []), (WRITE, ["w1"])])
+@pytest.mark.parametrize(("options", "nodes"), [(DB, []), (CACHE, ["w1"])])
 def test_only_a_stateful_slot_waits_for_the_report_of_a_lost_node(swarm, options, nodes):
     swarm.create("db", options)
     restore_after_reboot(swarm, "w1", "w2")
@@ -282,7 +285,7 @@ def test_only_a_stateful_slot_waits_for_the_report_of_a_lost_node(swarm, options
 
 
 def test_slot_that_is_not_stateful_returns_to_its_recovered_copy_among_several(swarm):
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     give(swarm, "w3", stateful=False, data="files.1")
     restore_after_reboot(swarm, "w1", "w2", "w3")
     assert swarm.running_on("files") == ["w1"]
@@ -291,5 +294,5 @@ def test_slot_that_is_not_stateful_returns_to_its_recovered_copy_among_several(s
 def test_reader_and_new_service_do_not_wait_for_all_reports(swarm):
     swarm.create("reader", READ)
     restore_after_reboot(swarm, "w1")
-    swarm.create("new", OUT)
+    swarm.create("new", OUT, "--stateful=false")
     assert swarm.running_on("reader") == swarm.running_on("new") == ["w1"]

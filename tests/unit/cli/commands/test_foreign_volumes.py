@@ -2,7 +2,7 @@
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.cli.commands.simulated_swarm import DB, READ, WRITE, Swarm, on
+from tests.unit.cli.commands.simulated_swarm import CACHE, DB, READ, WRITE, Swarm, on
 from tests.unit.fake_swarm import make_host
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -83,7 +83,7 @@ def test_global_database_waits_only_beside_the_volume(swarm):
     assert swarm.running_on("db") == ["w3"]
 
 
-@pytest.mark.parametrize("options", [WRITE, f"{WRITE} --replicas=2", f"{WRITE} --mode=global", READ])
+@pytest.mark.parametrize("options", [CACHE, f"{CACHE} --replicas=2", f"{CACHE} --mode=global", READ])
 def test_other_tasks_start_with_a_warning(swarm, options):
     swarm.leave_copy("w1")
     swarm.create("files", options)
@@ -146,10 +146,10 @@ def test_writer_is_not_drawn_to_a_containers_volume_but_a_reader_is(swarm):
     swarm.add_engines()
     swarm.leave_copy("w3", container="old")
     swarm.contain("reader", READ)
-    swarm.contain("files", WRITE)
+    swarm.contain("files", CACHE)
     assert "gets an empty volume data, although there is one on w3" in swarm.ps("files")
     assert (swarm.running_on("files"), swarm.running_on("reader")) == (["w1"], ["w3"])
-    assert "beside container old on node w3" in swarm.contain("pinned", WRITE, on("w3"))
+    assert "beside container old on node w3" in swarm.contain("pinned", CACHE, on("w3"))
 
 
 def test_replica_is_warned_that_it_misses_dockers_copy(swarm):
@@ -159,7 +159,7 @@ def test_replica_is_warned_that_it_misses_dockers_copy(swarm):
     assert "gets an empty volume data, although there is one on w3" in swarm.ps("files")
 
 
-@pytest.mark.parametrize("options", [WRITE, f"{WRITE} --replicas=2", f"{WRITE} --mode=global"])
+@pytest.mark.parametrize("options", [CACHE, f"{CACHE} --replicas=2", f"{CACHE} --mode=global"])
 def test_update_to_the_other_executor_warns_each_time(swarm, options):
     swarm.add_engines()
     swarm.create("files", options, on("w1"))
@@ -180,7 +180,7 @@ def test_database_keeps_running_until_an_update_to_the_other_executor_is_accepte
     assert "choose" not in swarm.run("service ps --no-trunc --filter=desired-state=running db")
 
 
-@pytest.mark.parametrize("options", [DB, WRITE])
+@pytest.mark.parametrize("options", [DB, CACHE])
 def test_choice_for_a_stopped_slot_applies_once(swarm, options):
     swarm.add_engines()
     swarm.contain("db", options)

@@ -22,6 +22,7 @@ def host(tmp_path, capsys, monkeypatch):
             GetNode=[view],
             UpdateNode=[view],
             ListNodes=[control.ListNodesResponse(nodes=[view])],
+            ListServices=[control.ListServicesResponse()],
             ListTasks=[control.ListTasksResponse(tasks=[task(1, RUNNING)])],
         )
         yield host
@@ -103,6 +104,8 @@ def test_wait_says_why_a_stateful_task_still_serves(host, is_quorum):
 
 
 def test_forced_drain_says_that_a_stateful_task_may_not_have_exited(host):
+    view = control.ServiceView(service={"meta": {"id": "svc-web"}}, stateful=True)
+    host.fake.answers["ListServices"] = [control.ListServicesResponse(services=[view])]
     host.fake.answers["ListTasks"][0].tasks[0].spec.stateful = True
     forced = node("w1", 1, availability=types.AVAILABILITY_DRAIN, drained_by_force=True)
     host.fake.events.put(control.WatchEvent(index=1, node=forced))

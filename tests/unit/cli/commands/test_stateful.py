@@ -136,13 +136,6 @@ def test_client_does_not_send_the_option_to_a_manager_that_would_ignore_it(host,
     assert "needs release 0.6.0" in host.swarmnet(*CREATE, "--stateful", "host", "true").err
 
 
-@pytest.mark.parametrize("option", ["--replicas=1", "--replicas=2", "--stateful", "--constraint=node.id==a"])
-def test_option_is_suggested_once_for_a_movable_single_replica(host, option):
-    result = host.swarmnet(*CREATE, option, "host", "true")
-    assert (result.status, "--stateful" in result.err) == (0, option == "--replicas=1")
-    assert host.swarmnet("service", "update", "-d", "--force", "db").err == ""
-
-
 def test_unreachable_task_is_shown_with_the_node_that_it_waits_for(host, swarm):
     put(swarm.state, service("db", stateful=True, mounts=MOUNTS))
     add_task(swarm, "w2", **SILENT)
@@ -151,7 +144,7 @@ def test_unreachable_task_is_shown_with_the_node_that_it_waits_for(host, swarm):
     assert SILENT["message"] in tasks.err
     assert "db 0/1" in found["services"]["Message"]
     assert found["stateful"]["Message"] == "db.1 (volume data-1) waits for node w2"
-    assert "node rm node-w2" in found["stateful"]["Fix"]
+    assert "node rm --force node-w2" in found["stateful"]["Fix"]
     assert "node rm" not in found["workers"]["Fix"]
 
 

@@ -5,7 +5,7 @@ import re
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.cli.commands.simulated_swarm import DB, JOB, READ, WRITE, Swarm, on
+from tests.unit.cli.commands.simulated_swarm import CACHE, DB, JOB, READ, WRITE, Swarm, on
 from tests.unit.fake_swarm import make_host
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -99,13 +99,6 @@ def test_new_database_needs_no_choice_between_records_of_one_shared_volume(share
     shared.mark_down("w2")
     create(shared, "db", BOUND, "--stateful")
     assert shared.running_on("db") == ["w1"]
-
-
-def test_bind_mount_on_the_nodes_own_disk_ties_no_slot(swarm):
-    create(swarm, "db", BIND, "--stateful")
-    swarm.run("node update --availability=drain w1")
-    assert swarm.running_on("db") == ["w2"]
-    assert "gets node w2's own /srv/db, without the data" in swarm.run("service ps db")
 
 
 def test_shared_volume_does_not_hide_an_own_one(swarm):
@@ -382,7 +375,7 @@ def test_slot_whose_volume_is_gone_can_take_another_copy(swarm):
 
 
 @pytest.mark.parametrize(
-    ("options", "is_new"), [(WRITE, False), (f"{WRITE} --replicas=2", False), (DB, True)]
+    ("options", "is_new"), [(CACHE, False), (f"{CACHE} --replicas=2", False), (DB, True)]
 )
 def test_other_tasks_start_on_a_vanished_volume_with_a_warning(swarm, options, is_new):
     swarm.create("db", options, on("w1"))
@@ -406,6 +399,7 @@ def test_worker_is_told_which_data_to_expect(swarm):
 @pytest.mark.parametrize("storage", [types.STORAGE_OWN_DISK, types.STORAGE_SHARED])
 def test_stateful_slot_insists_on_a_mount_only_where_it_has_seen_one(swarm, storage):
     swarm.hosts["w1"].examine = lambda task: {0: storage}
+    swarm.hosts["w2"].files = {"/srv/db"}
     swarm.create("db", "--stateful", BIND, on("w1"))
     swarm.run("service update -d --force db")
     assert [each.mounted_here for each in swarm.processes("db")[0].expected_data] == [True]
@@ -417,7 +411,7 @@ def test_stateful_slot_insists_on_a_mount_only_where_it_has_seen_one(swarm, stor
 @pytest.mark.parametrize("mount", [BIND, BOUND, WRITE])
 def test_disk_of_its_own_is_expected_only_on_its_node(swarm, mount):
     swarm.hosts["w1"].examine = lambda task: {0: types.STORAGE_OWN_DISK}
-    swarm.create("db", mount, on("w1"))
+    swarm.create("db", mount, "--stateful=false", on("w1"))
     swarm.run("service update -d --force db")
     assert list(swarm.processes("db")[0].expected_data) == [types.ExpectedData(mounted=True)]
     swarm.run("service update -d --constraint-rm=node.hostname==w1 --constraint-add=node.hostname==w2 db")
@@ -429,7 +423,7 @@ def test_disk_of_its_own_is_expected_only_on_its_node(swarm, mount):
 @pytest.mark.parametrize("event", ["drain", "crash"])
 def test_reader_follows_its_writer_from_a_lost_node(swarm, order, names, event):
     for name in names:
-        swarm.create_on("w1", name, WRITE if name == "app" else READ, f"--update-order={order}")
+        swarm.create_on("w1", name, CACHE if name == "app" else READ, f"--update-order={order}")
     swarm.run("service scale -d busy2=8")
     swarm.starts.clear()
     swarm.run("node update --availability=drain w1") if event == "drain" else swarm.mark_down("w1")
@@ -439,7 +433,7 @@ def test_reader_follows_its_writer_from_a_lost_node(swarm, order, names, event):
 
 
 def test_reader_does_not_wait_for_a_writer_that_cannot_move(swarm):
-    swarm.create("app", WRITE, on("w1"))
+    swarm.create("app", CACHE, on("w1"))
     swarm.create("nginx", READ)
     swarm.run("node update --availability=drain w1")
     assert swarm.running_on("nginx") == ["w2"]
@@ -495,7 +489,7 @@ def remove_slowly(swarm, mount):
 
 def test_only_a_stateful_task_waits_for_a_removed_services_writer(shared):
     remove_slowly(shared, NFS)
-    create(shared, "web", NFS, "--mount=source=cache,target=/cache")
+    create(shared, "web", NFS, "--mount=source=cache,target=/cache", "--stateful=false")
     create(shared, "pg", NFS, "--stateful --env=A=b")
     assert (len(shared.running_on("web")), shared.running_on("pg")) == (1, [])
     assert "a removed service's task that writes to volume data has stopped on node w1" in shared.status()
@@ -573,6 +567,7 @@ def test_only_one_of_two_names_starts_when_both_get_a_node_at_once(shared):
 
 
 def test_old_name_holds_only_the_directory_of_its_last_task(swarm):
+    swarm.hosts["w2"].files = {"/srv/db"}
     create(swarm, "db", BIND, "--stateful --restart-delay=1h", on("w1"))
     swarm.run("service update -d --constraint-rm=node.hostname==w1 --constraint-add=node.hostname==w2 db")
     swarm.hosts["w2"].end(swarm.processes("db")[0].meta.id, types.TASK_STATE_FAILED)
@@ -581,6 +576,7 @@ def test_old_name_holds_only_the_directory_of_its_last_task(swarm):
 
 
 def test_renamed_service_does_not_move_onto_the_old_ones_directory(swarm):
+    swarm.hosts["w3"].files = {"/srv/db"}
     create(swarm, "db", BIND, "--stateful")
     create(swarm, "pg", BIND, "--stateful", on("w2"))
     swarm.run("service update -d --constraint-rm=node.hostname==w2 pg")
@@ -672,7 +668,7 @@ def test_shared_mount_is_not_expected_once_it_is_only_read(shared):
 
 @pytest.mark.parametrize("record", [{"users": []}, {"docker": True}])
 def test_volume_is_not_expected_without_a_record_of_data_for_the_tasks_executor(swarm, record):
-    swarm.create("db", WRITE)
+    swarm.create("db", CACHE)
     swarm.run("service scale -d db=0")
     swarm.give("w1", "db", **record)
     swarm.run("service scale -d db=1")
@@ -682,9 +678,9 @@ def test_volume_is_not_expected_without_a_record_of_data_for_the_tasks_executor(
 @pytest.mark.parametrize(
     ("options", "reason", "insists"),
     [
-        (WRITE, types.TASK_REASON_VOLUME, False),
+        (CACHE, types.TASK_REASON_VOLUME, False),
         (DB, types.TASK_REASON_VOLUME, True),
-        (WRITE, types.TASK_REASON_UNSPECIFIED, True),
+        (CACHE, types.TASK_REASON_UNSPECIFIED, True),
     ],
 )
 def test_only_a_stateful_slot_insists_on_data_that_its_worker_missed(swarm, options, reason, insists):

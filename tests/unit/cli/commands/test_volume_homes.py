@@ -4,7 +4,7 @@ import re
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.cli.commands.simulated_swarm import DB, JOB, READ, WRITE, Swarm, on
+from tests.unit.cli.commands.simulated_swarm import CACHE, DB, JOB, READ, WRITE, Swarm, on
 from tests.unit.fake_swarm import make_host
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -44,7 +44,7 @@ def test_removing_its_volume_releases_a_stopped_slot(swarm, options):
     assert swarm.running_on("db") == ["w1"]
 
 
-@pytest.mark.parametrize(("options", "nodes"), [(DB, []), (WRITE, ["w1"])])
+@pytest.mark.parametrize(("options", "nodes"), [(DB, []), (CACHE, ["w1"])])
 def test_vanished_volume_releases_a_stopped_slot_unless_it_is_stateful(swarm, options, nodes):
     swarm.create_on("w3", "db", options)
     swarm.run("service scale -d db=0")
@@ -89,7 +89,7 @@ def test_worker_that_has_yet_to_list_its_volumes_releases_no_slot(swarm):
 
 
 def test_copy_is_no_longer_left_behind_once_its_slot_returns(swarm):
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     move(swarm, "files", "w2")
     move(swarm, "files", "w1")
     swarm.run("service rm files")
@@ -114,7 +114,7 @@ def test_copy_that_a_slot_did_not_take_stays_left_behind_without_its_home(swarm,
 
 
 def test_no_copy_counts_as_left_behind_until_a_restored_slot_is_found(swarm):
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     move(swarm, "files", "w2")
     swarm.restore(swarm.state.freeze()())
     swarm.say_hello("w1")
@@ -139,20 +139,6 @@ def test_job_that_mounts_a_volume_elsewhere_leaves_no_copy_behind(swarm):
     assert left_behind(swarm) == []
 
 
-def test_wait_for_a_reboot_starts_when_the_node_is_marked_down(swarm):
-    swarm.create("files", WRITE)
-    swarm.announce("w1", types.DEPARTURE_SHUTDOWN)
-    swarm.wait(500)
-    swarm.hosts["w1"].reboot()
-    swarm.mark_down("w1")
-    swarm.wait(500)
-    assert swarm.running_on("files") == []
-    swarm.set_node("w1", message="any change")
-    swarm.elect()
-    swarm.wait(120)
-    assert swarm.running_on("files") == ["w2"]
-
-
 def test_two_replicas_do_not_wait_for_a_reboot(swarm):
     swarm.create("web", WRITE, "--replicas=2")
     swarm.shut_down("w1")
@@ -160,27 +146,8 @@ def test_two_replicas_do_not_wait_for_a_reboot(swarm):
     assert len(swarm.running_on("web")) == 2
 
 
-@pytest.mark.parametrize(("in_engine", "node"), [(True, None), (False, "w2")])
-def test_replica_waits_after_a_reboot_only_for_the_engine_that_has_its_volume(swarm, in_engine, node):
-    def set_engine(name, executors):
-        def change(each):
-            each.capabilities.executors[:] = executors
-
-        local.edit(swarm.state, types.Node, f"node-{name}", change)
-
-    for name in "w1", "w2":
-        set_engine(name, ["process", "docker"])
-    swarm.run(f"service create -d --name=files {WRITE} files:1")
-    swarm.shut_down("w1")
-    set_engine("w1", ["process"])
-    swarm.reconnect("w1")
-    swarm.give("w1", "files", docker=in_engine)
-    swarm.wait(30)
-    assert swarm.running_on("files") == ([node] if node else [])
-
-
 def test_move_is_an_event_that_names_both_nodes_and_the_volumes(swarm):
-    swarm.create("files", WRITE, OUT)
+    swarm.create("files", CACHE, OUT)
     move(swarm, "files", "w2")
     (event,) = (each for each in swarm.state.all(types.Event) if each.action == "data-left-behind")
     assert (event.type, list(event.nodes)) == (types.EVENT_TYPE_SERVICE, ["node-w1"])

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.cli.commands.simulated_swarm import DB, GUESTS, JOB, READ, WRITE, Swarm, on
+from tests.unit.cli.commands.simulated_swarm import CACHE, DB, GUESTS, JOB, READ, WRITE, Swarm, on
 from tests.unit.fake_swarm import make_host
 
 from swarmnet.api.v1 import store_pb2 as store
@@ -50,7 +50,7 @@ def test_replica_without_a_copy_does_not_take_its_siblings(swarm):
 
 
 def test_left_copies_are_shown_and_avoided_until_used_or_removed(swarm):
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     for name in "w1", "w2":
         warning = swarm.run(f"node update --availability=drain {name}")
         assert f"stay behind on {name}: files.1 (volume data)" in warning
@@ -64,21 +64,21 @@ def test_left_copies_are_shown_and_avoided_until_used_or_removed(swarm):
     swarm.create("files", DB)
     assert swarm.running_on("files") == ["w3"]
     swarm.hosts["w1"].volumes = []
-    swarm.create("other", WRITE, on("w2"))
+    swarm.create("other", CACHE, on("w2"))
     assert "behind" not in swarm.status()
 
 
 def test_replica_that_was_scaled_away_does_not_hide_a_left_copy(swarm):
-    swarm.create_on("w1", "files", WRITE, "--replicas=2")
+    swarm.create_on("w1", "files", CACHE, "--replicas=2")
     swarm.run("service scale -d files=1")
     swarm.run("node update --availability=drain w1")
     assert "stayed behind on node w1" in swarm.status()
     swarm.run("node update --availability=active w1")
-    assert "that files.1 left behind" in swarm.create("other", WRITE)
+    assert "that files.1 left behind" in swarm.create("other", CACHE)
 
 
 def test_copy_that_was_left_behind_does_not_hide_the_loss_of_the_current_one(swarm):
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     swarm.run("node update --availability=drain w1")
     swarm.hosts["w2"].reboot()
     swarm.hosts["w2"].lose_volumes()
@@ -86,10 +86,6 @@ def test_copy_that_was_left_behind_does_not_hide_the_loss_of_the_current_one(swa
     shown = swarm.run("service ps files")
     assert "because its copy is gone" in shown
     assert "stayed behind on node w1" in shown
-
-
-def test_services_of_one_deploy_are_warned_that_they_may_not_share(swarm):
-    assert "only if both run on one node" in swarm.deploy("app", "cron", labels={})
 
 
 def test_unmarked_service_keeps_a_shared_copy_under_a_new_name(swarm):
@@ -100,7 +96,7 @@ def test_unmarked_service_keeps_a_shared_copy_under_a_new_name(swarm):
 
 @pytest.mark.parametrize("down_first", [True, False])
 def test_copy_stays_left_behind_when_its_host_joins_again(swarm, down_first):
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     swarm.leave("w1")
     swarm.run("service update -d --stateful files")
     if down_first:
@@ -109,11 +105,11 @@ def test_copy_stays_left_behind_when_its_host_joins_again(swarm, down_first):
         swarm.run("node rm node-w1")
     swarm.join("w1", swarm.hosts["w1"].volumes)
     swarm.run("node rm --force node-w1 node-w2", statuses=(0, 1))
-    assert "stayed behind on node node-w2" in swarm.run("service ps files")
+    assert "the node that had volume data was removed" in swarm.run("service ps files")
 
 
 def test_status_names_a_reader_that_its_service_has_left(swarm):
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     swarm.create("reader", READ)
     swarm.run("service update -d --constraint-add=node.hostname==w3 files")
     assert "`swarmnet service update --force reader`" in swarm.status()
@@ -221,7 +217,7 @@ def test_job_goes_to_the_unused_volume_that_it_reads_rather_than_to_its_output(s
 
 
 def test_job_follows_a_service_that_has_moved(swarm):
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     swarm.create("backup", JOB, READ)
     swarm.run("service update -d --constraint-add=node.hostname==w3 files")
     swarm.run("service update -d --force backup")
@@ -309,7 +305,7 @@ def test_replicas_that_share_a_copy_keep_it(swarm):
 
 
 def test_start_first_is_named_as_a_second_writer_once(swarm):
-    swarm.create("files", WRITE)
+    swarm.create("files", CACHE)
     assert "second writer" in swarm.run("service update -d --update-order=start-first files")
     assert "second writer" not in swarm.run("service update -d --force files")
 
@@ -322,7 +318,7 @@ def test_stateful_slot_continues_on_a_host_that_joins_again_with_its_disk(swarm,
     swarm.join("w3", swarm.hosts["w3"].volumes if has_disk else [])
     assert swarm.running_on("db") == (["new"] if has_disk else [])
     assert "behind" not in swarm.status()
-    assert ("without their data on w3: db.1" in swarm.run("node rm node-w3")) != has_disk
+    swarm.run("node rm node-w3", statuses=(0,) if has_disk else (1,))
 
 
 def test_namesake_of_a_silent_node_gets_its_slot_only_after_node_rm(swarm):
@@ -341,23 +337,6 @@ def test_promotion_names_the_stateful_tasks_that_it_stops(swarm):
     assert "stop until w1 is demoted: db.1 (volume data)" in swarm.run("node promote w1")
 
 
-@pytest.mark.parametrize("reports", [True, False])
-@pytest.mark.parametrize(("event", "node"), [("boot", "w1"), ("time", "w2"), ("drain", "w2")])
-def test_single_replica_waits_ten_minutes_for_a_reboot(swarm, reports, event, node):
-    swarm.create("files", WRITE)
-    swarm.shut_down("w1", reports=reports)
-    swarm.wait(500)
-    swarm.elect()
-    assert "10 minutes" in swarm.status()
-    assert swarm.running_on("files") == []
-    if event == "boot":
-        swarm.reconnect("w1")
-    elif event == "drain":
-        swarm.run("node update --availability=drain w1")
-    swarm.wait(80 if event == "time" else 0)
-    assert swarm.running_on("files") == [node]
-
-
 def test_time_without_managers_does_not_end_the_wait_for_a_reboot(swarm):
     swarm.create("files", WRITE)
     swarm.shut_down("w1")
@@ -366,16 +345,6 @@ def test_time_without_managers_does_not_end_the_wait_for_a_reboot(swarm):
     swarm.elect()
     swarm.wait(500)
     assert swarm.running_on("files") == []
-
-
-def test_crash_after_a_reboot_moves_a_replica_at_once(swarm):
-    swarm.create("files", WRITE)
-    swarm.shut_down("w1")
-    swarm.reconnect("w1")
-    swarm.wait(0)
-    swarm.mark_down("w1")
-    swarm.wait(0)
-    assert "w2" in swarm.running_on("files")
 
 
 def move_after_backup(swarm, *options):

@@ -116,7 +116,9 @@ def test_waiting_task_cannot_take_the_room_of_a_restarting_slot(event):
 
 def test_move_is_reported_and_not_undone():
     world = World(
-        local.service("db", mounts=[{"type": types.MOUNT_TYPE_VOLUME, "source": "v{{.Task.Slot}}"}])
+        local.service(
+            "db", stateful=False, mounts=[{"type": types.MOUNT_TYPE_VOLUME, "source": "v{{.Task.Slot}}"}]
+        )
     )
     world.mark_down("w1")
     world.settle()
@@ -135,7 +137,7 @@ def test_move_is_reported_and_not_undone():
 
 @pytest.mark.parametrize(("starts", "home"), [(True, "w2"), (False, "w1")])
 def test_start_first_update_moves_the_home_only_if_the_new_task_runs(starts, home):
-    world = database(update=START_FIRST)
+    world = database(update=START_FIRST, stateful=False)
     local.edit(world.state, types.Service, "svc-db", lambda s: s.spec.constraints.append("node.hostname==w2"))
     update(world)
     local.settle(world.state, *world.plans)
@@ -158,22 +160,17 @@ def test_node_that_rejects_the_task_does_not_become_its_home():
     assert world.running_on("db") == ["w1"]
 
 
-@pytest.mark.parametrize("give_up", ["node rm", "not stateful"])
+@pytest.mark.parametrize("option", [{}, {"stateful": True}])
 @pytest.mark.parametrize(
     "change", [{"state": types.NODE_STATE_DOWN}, DRAIN, DRAIN | {"drained_by_force": True}]
 )
-def test_stateful_slot_waits_until_its_node_is_given_up(change, give_up):
-    world = database(stateful=True)
+def test_stateful_slot_waits_until_it_opts_out(change, option):
+    world = database(**option)
     world.set_node("w1", **change)
     world.settle()
     assert {task.node_id for task in world.starts} == {"node-w1"}
-    message = world.tasks("db")[-1].message
-    assert "waits for node w1" in message
-    assert "`swarmnet node rm --force node-w1`" in message
-    if give_up == "node rm":
-        local.remove(world.state, types.Node, "node-w1")
-    else:
-        world.set_spec("db", stateful=False)
+    assert "waits for node w1" in world.tasks("db")[-1].message
+    world.set_spec("db", stateful=False)
     world.settle()
     assert "w2" in world.running_on("db")
 

@@ -171,7 +171,7 @@ def test_recovered_node_gets_its_share_again():
 
 
 def test_drain_names_the_volume_of_a_slot_that_waits_for_the_node():
-    world = on_w1(1, mounts=VOLUME)
+    world = on_w1(1, mounts=VOLUME, stateful=False)
     world.set_fault("w1", "its disk is full")
     world.hosts["w1"].end(world.tasks("app")[0].meta.id, types.TASK_STATE_FAILED)
     world.settle()

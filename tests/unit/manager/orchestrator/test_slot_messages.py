@@ -8,7 +8,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.slots.machine import waiting_advice
 from swarmnet.core.text.timestamps import seconds
 
-WRITER, STATEFUL = {"mounts": VOLUME}, {"stateful": True}
+WRITER, STATEFUL = {"mounts": VOLUME, "stateful": False}, {"stateful": True}
 GLOBAL = {"mode": types.SERVICE_MODE_GLOBAL}
 HARM = "; a second task could do harm, so this one is replaced only if the node is marked down"
 UNKILLABLE = (
@@ -22,10 +22,13 @@ def first_task(world):
 
 
 def stateful_wait(remedy):
-    return (
-        f"the service is stateful, so the slot waits for node w1. {remedy}. Only if its host is off for "
-        "good, give it up with its data: `swarmnet node rm --force node-w1`"
-    )
+    return f"the service is stateful, so the slot waits for node w1. {remedy}"
+
+
+SILENT_WAIT = (
+    f"; {stateful_wait('Bring it back')}. Only if its host is off for good, run `swarmnet node rm --force "
+    "node-w1`; the slot then waits for a restored or an empty volume"
+)
 
 
 @pytest.mark.parametrize(
@@ -33,7 +36,7 @@ def stateful_wait(remedy):
     [
         ({}, "", ""),
         (WRITER, HARM, ""),
-        (STATEFUL, f"; {stateful_wait('Bring it back')}", f"; {stateful_wait('Bring it back')}"),
+        (STATEFUL, SILENT_WAIT, SILENT_WAIT),
         (STATEFUL | GLOBAL, "", ""),
     ],
 )
@@ -67,7 +70,7 @@ def test_unkillable_task_asks_for_a_repair_until_its_node_is_down():
             {"capabilities": {"conditions": [{"kind": types.CONDITION_KIND_CANNOT_RUN_TASKS}]}},
             "Repair its host",
         ),
-        ({}, "Make the task fit there, or let it move without its data with --stateful=false"),
+        ({}, "Make the task fit there"),
     ],
 )
 def test_advice_for_a_waiting_slot_fits_its_node(node, remedy):

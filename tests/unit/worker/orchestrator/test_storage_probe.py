@@ -136,3 +136,31 @@ def test_location_is_equal_for_the_same_data_and_has_no_password():
 
     assert location_of(bind("/srv//db/")) == location_of(volume(type="none", o="bind", device="/srv/db"))
     assert server("a") == server("a", ",password=secret") != server("b")
+
+
+@pytest.mark.parametrize(
+    ("entries", "content"),
+    [
+        ([], types.CONTENT_EMPTY),
+        (["lost+found/", "pgdata/base/"], types.CONTENT_EMPTY),
+        (["pgdata/base/1"], types.CONTENT_FILES),
+        ([".hidden"], types.CONTENT_FILES),
+    ],
+)
+async def test_directory_has_files_only_if_it_has_more_than_directories(probe, tmp_path, entries, content):
+    (source := tmp_path / "source").mkdir()
+    for entry in entries:
+        (source / entry).parent.mkdir(parents=True, exist_ok=True)
+        (source / entry).mkdir() if entry.endswith("/") else (source / entry).touch()
+    assert await probe.content(str(source)) == content
+    assert bool(await missing(probe, bind(source), has_files=True)) == (content == types.CONTENT_EMPTY)
+
+
+async def test_absent_directory_lacks_files_but_is_not_known_to_be_empty(probe, tmp_path):
+    assert "has no files on this node" in await missing(probe, bind(tmp_path / "absent"), has_files=True)
+    assert await probe.content(str(tmp_path / "absent")) == types.CONTENT_FILES
+
+
+async def test_single_file_is_no_directory(probe, tmp_path):
+    (tmp_path / "file").touch()
+    assert await probe.content(str(tmp_path / "file")) == types.CONTENT_SINGLE_FILE

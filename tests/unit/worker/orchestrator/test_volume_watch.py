@@ -63,6 +63,11 @@ class Host:
     async def examine(self, _task_id, mount):
         return Verdict(types.STORAGE_SHARED if mount.source in self._shared else types.STORAGE_OWN)
 
+    found = types.CONTENT_FILES
+
+    async def content(self, _source):
+        return self.found
+
     async def examine_engine_volume(self, name):
         return Verdict(types.STORAGE_SHARED)
 
@@ -231,3 +236,32 @@ async def test_stateful_task_is_reported_until_it_has_stopped_also_by_the_next_w
     await asyncio.sleep(0)
     running.cancel()
     await asyncio.wait([running])
+
+
+@pytest.mark.parametrize(
+    ("at_start", "at_end", "while_running"),
+    [
+        (types.CONTENT_EMPTY, types.CONTENT_EMPTY, types.CONTENT_FILES),
+        (types.CONTENT_EMPTY, types.CONTENT_FILES, types.CONTENT_FILES),
+        (types.CONTENT_SINGLE_FILE, types.CONTENT_SINGLE_FILE, types.CONTENT_SINGLE_FILE),
+    ],
+)
+async def test_directory_is_reported_empty_only_after_its_task(tmp_path, at_start, at_end, while_running):
+    writer = task("db", "/srv/db", type=types.MOUNT_TYPE_BIND)
+    host = Host(tmp_path, [writer])
+    watch = VolumeWatch(tmp_path / "users", host, lambda: None)
+
+    async def reported():
+        for _ in range(2):  # the first scan starts the look, and the second records it
+            await watch._scan()
+            await asyncio.sleep(0)
+        watch.report(capabilities := types.NodeCapabilities())
+        return capabilities.volumes.mounts[0].content
+
+    host.found = at_start
+    watch.assigned([writer])
+    assert await reported() == while_running
+    host.found, host.alive = at_end, {}
+    watch.assigned([])
+    assert await reported() == at_end
+    await watch._writer.close()

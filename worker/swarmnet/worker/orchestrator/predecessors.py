@@ -76,4 +76,6 @@ class Occupants:
             return False
         if self._is_wanted(other_id):  # in a start-first update or rollback, it stops only after this start
             return False
-        return task.spec.update.order != types.UPDATE_ORDER_START_FIRST or (shares_volume and is_removed)
+        return task.spec.update.order != types.UPDATE_ORDER_START_FIRST or (
+            is_removed and (shares_volume or keeps_data(task))
+        )

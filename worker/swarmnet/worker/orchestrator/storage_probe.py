@@ -68,13 +68,19 @@ class StorageProbe:
                 # Only the operator knows when a copy into the mount point is complete.
                 problem = f"nothing is mounted on {backing.path}, which is a local directory with files"
                 choice = "on the files that are there"
+            elif expected.has_files and await self._threads.run(_lacks_files, Path(backing.path)):
+                return f"{mount.source} has no files on this node, but had some on the slot's previous one"
             else:
                 continue
-            if not spec.service_spec.stateful:
+            if not (spec.service_spec.stateful or expected.mounted_here):
                 return problem
             command = accept_command(spec.name, mount.source, spec.node_id)
             return f"{problem}. Mount it. To start {choice}, run `{command}`"
         return ""
+
+    async def content(self, source: str) -> types.Content.ValueType:
+        """Return what the source of a bind mount holds now."""
+        return await self._threads.run(_content, Path(source))
 
     async def oldest_change(self, name: str, *, docker: bool) -> float | None:
         """Return when the oldest entry of a named volume last changed, or None if it has none."""
@@ -118,6 +124,19 @@ def _is_empty_directory(path: Path) -> bool:
     with suppress(OSError):
         return path.is_dir() and not has_files(path)
     return False
+
+
+def _content(path: Path) -> types.Content.ValueType:
+    """Look at a path. Directories alone, such as lost+found, are no files. What cannot be read may be."""
+    if path.is_file():
+        return types.CONTENT_SINGLE_FILE
+    errors: list[OSError] = []
+    has_any = any(files for _, _, files in path.walk(on_error=errors.append))
+    return types.CONTENT_FILES if has_any or errors else types.CONTENT_EMPTY
+
+
+def _lacks_files(path: Path) -> bool:
+    return not path.exists() or _content(path) == types.CONTENT_EMPTY
 
 
 def _oldest_change(path: str) -> float | None:

@@ -19,7 +19,7 @@ from swarmnet.api.v1.volumes_pb2 import NodeVolumes, VolumesQuestion
 from swarmnet.core.limits import NODE_DESCRIPTION_BYTES
 from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.slots.volumes import records
-from swarmnet.core.orchestrator.storage import Storage
+from swarmnet.core.orchestrator.storage import Storage, holds_slot, location_of
 from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.host.aio.jobs import Jobs
@@ -59,6 +59,10 @@ class VolumeWatch:
         """What each started task's mounts have turned out to be so far, by their index."""
         self._unused: dict[records.Key, Storage] = {}
         """The same for the engine's bound volumes. A shared one is no copy to choose from."""
+        self._directories: dict[str, list[types.Mount]] = {}
+        """The writable bind mounts of each task that may still have processes."""
+        self._contents: dict[str, types.Content.ValueType] = {}
+        """What those were found to hold since the last scan, by location."""
         self._jobs = Jobs()
         self._seen: object = None
         self._due = asyncio.Event()
@@ -136,7 +140,23 @@ class VolumeWatch:
                     record.foreign, record.container = listed.foreign and not record.users, listed.container
             for record in scanned.missing:
                 record.missing_since = record.missing_since or time.time() - _CLOCK_TICK_S
+            self._review_directories(scanned)
             self._keep(scanned)
+
+    def _review_directories(self, scanned: types.VolumeReport) -> None:
+        """Record what bind mounts hold. None is empty while it has a task, which may write as it stops."""
+        for task_id in [each for each in self._directories if not self._executors.is_alive(each)]:
+            for mount in self._directories.pop(task_id):
+                self._jobs.start(self._look_into(mount))
+        in_use = {location_of(mount) for mounts in self._directories.values() for mount in mounts}
+        for record in scanned.mounts:
+            content = self._contents.pop(record.name, record.content)
+            is_early = content == types.CONTENT_EMPTY and record.name in in_use
+            record.content = types.CONTENT_FILES if is_early else content
+
+    async def _look_into(self, mount: types.Mount) -> None:
+        self._contents[location_of(mount)] = await self._executors.storage.content(mount.source)
+        self._due.set()
 
     async def _list_processes(
         self, known: types.VolumeReport, started: Iterable[records.Started]
@@ -229,6 +249,10 @@ class VolumeWatch:
                 with suppress(OSError):  # it then counts as it would for a worker that examines nothing
                     found[index] = (await self._executors.storage.examine(task.meta.id, mount)).storage
                     self._due.set()
+                    is_own = holds_slot(found[index]) and task.slot == 1
+                    if is_own and mount.type == types.MOUNT_TYPE_BIND:
+                        self._directories.setdefault(task.meta.id, []).append(mount)
+                        await self._look_into(mount)
 
 
 def _is_removed(record: types.VolumeCopy, removal: VolumesQuestion | None) -> bool:

@@ -25,7 +25,7 @@ def classify(slot: Slot, goal: Goal, context: Context) -> Marks:
     if is_job(service.spec):
         return jobs.classify(service, slot) if goal is Goal.RUN else {}
     # A stateful global service's member on an absent node still counts towards its quorum.
-    if goal is not Goal.RUN and not (service.spec.stateful and slot.tasks and goal is not Goal.CLOSE):
+    if goal is not Goal.RUN and not (context.is_stateful and slot.tasks and goal is not Goal.CLOSE):
         return {}
     wanted = list(filter(is_wanted, slot.tasks))
     marks = {mark: value for task in wanted for mark, value in _of_task(task, slot, context)}
@@ -66,7 +66,7 @@ def _of_succession(wanted: Sequence[types.Task], context: Context) -> _Found:
     yield Mark.PREPARING, 0
     if is_blocked(succession.new):
         yield Mark.BLOCKED, 0
-    elif context.service.spec.stateful and is_ready(succession.new, context.nodes):
+    elif context.is_stateful and is_ready(succession.new, context.nodes):
         yield Mark.PREPARED, 0
 
 

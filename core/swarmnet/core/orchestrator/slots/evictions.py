@@ -20,6 +20,7 @@ from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots.nodes import is_drained
 from swarmnet.core.orchestrator.slots.updates import EXITED
+from swarmnet.core.orchestrator.slots.volumes.protection import is_stateful
 from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_running, is_wanted
 from swarmnet.core.store.state import Transaction
@@ -78,7 +79,7 @@ def wait_for_clients(transaction: Transaction, node: types.Node, now: float) -> 
 
     def goes_first(task: types.Task) -> bool:
         service = transaction.peek(types.Service, task.service_id)
-        return service is not None and not service.spec.stateful and is_drained(node, task.spec)
+        return service is not None and is_drained(node, task.spec) and not is_stateful(transaction, service)
 
     placement = transaction.get_index(Placement)
     for task in placement.tasks_on(node.meta.id).values():

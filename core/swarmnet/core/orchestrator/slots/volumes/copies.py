@@ -12,6 +12,7 @@ from swarmnet.core.orchestrator.mounts import local_volumes
 from swarmnet.core.orchestrator.slots.nodes import has_left, is_rejoined_as
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
 from swarmnet.core.orchestrator.slots.volumes.names import depends_on_node, name_on, slot_task, volumes_on
+from swarmnet.core.orchestrator.slots.volumes.protection import is_stateful
 from swarmnet.core.store.state import Transaction
 
 
@@ -19,6 +20,7 @@ class Writer(NamedTuple):
     """A slot that writes to a copy, or will when it next starts. Jobs do not count."""
 
     service: types.Service
+    is_stateful: bool
     is_active: bool = True
     """False while the slot is scaled away."""
     is_certain: bool = True
@@ -51,9 +53,9 @@ class Copy:
         stayed = {slot: stateful for slot, stateful in self.recorded.items() if slot not in self.left_by}
         moved = {each.service for each in self.left_by}
         return stayed | {
-            slot: each.service.spec.stateful
+            slot: each.is_stateful
             for slot, each in self.writers.items()
-            if each.is_active or each.service.spec.stateful or slot.service not in moved
+            if each.is_active or each.is_stateful or slot.service not in moved
         }
 
     @property
@@ -177,7 +179,10 @@ class Copies:
         for task in filter(None, (self._transaction.peek(types.Task, e) for e in self._homes.mounting(name))):
             self._add(name, task.node_id, task)
         for service, slot, home in self._homes.residents(name):
-            writer = Writer(service, slot <= service.spec.replicas, self._homes.is_certain(home))
+            is_active = slot <= service.spec.replicas
+            writer = Writer(
+                service, self._is_stateful(service, slot), is_active, self._homes.is_certain(home)
+            )
             self._add(name, home.node_id, slot_task(service, slot), writer)
         for old in [each for each in copies.values() if has_left(each.node)]:
             if (new := next((each for each in copies.values() if _is_same(old, each)), None)) is not None:
@@ -185,6 +190,10 @@ class Copies:
                 new.left_by |= old.left_by
                 new.former_node_ids |= {old.node.meta.id, *old.former_node_ids}
                 del copies[old.node.meta.id]
+
+    def _is_stateful(self, service: types.Service, slot: int) -> bool:
+        """Report whether a slot is stateful. A single replica's former siblings are not."""
+        return service.spec.stateful or (slot == 1 and is_stateful(self._transaction, service))
 
     def _copy(self, name: str, node_id: str) -> Copy | None:
         copies, reports = self._copies[name], self._homes.reports
@@ -198,7 +207,8 @@ class Copies:
         """Add a task's use of a copy, or with `writer` a home's."""
         copy, service = self._copy(name, node_id), self._transaction.peek(types.Service, task.service_id)
         if copy and service and not is_job(task.spec) and volumes_on(task, copy.node).get(name):
-            slot, writer = SlotName(service.spec.name, task.slot), writer or Writer(service)
+            slot = SlotName(service.spec.name, task.slot)
+            writer = writer or Writer(service, self._is_stateful(service, task.slot))
             copy.writers[slot] = writer._replace(is_active=True) if slot in copy.writers else writer
 
 

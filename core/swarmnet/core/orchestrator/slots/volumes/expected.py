@@ -16,10 +16,23 @@ from swarmnet.core.orchestrator.task_reasons import reason_of
 
 
 def expected_data(seeker: Seeker, assigned: types.Task, node: types.Node) -> list[types.ExpectedData]:
-    """Return what the worker must find before it starts a task. Only a stateful one insists."""
+    """Return what the worker must find before it starts a task. Only a protected one insists."""
     rejected = rejection_on(seeker, node)
-    is_accepted = rejected is not None and (rejected.accepts_empty or not seeker.spec.stateful)
+    is_accepted = rejected is not None and (rejected.accepts_empty or not insists(seeker))
     return [] if assigned.accepts_empty or is_accepted else list(_known_data(seeker, assigned, node))
+
+
+def insists(seeker: Seeker) -> bool:
+    return seeker.is_stateful or bool(seeker.directories)
+
+
+def _has_files_elsewhere(seeker: Seeker, mount: types.Mount, node: types.Node) -> bool:
+    if mount.source in seeker.written:  # a job may have created the volume, and failed to restore it
+        return seeker.has_lost_its_node and not any(
+            copy.users for copy in seeker.copies.on(seeker.task, node)
+        )
+    own = [each for each in seeker.directories if each.source == mount.source]
+    return any(each.has_files for each in own) and all(each.node_id != node.meta.id for each in own)
 
 
 def rejection_on(seeker: Seeker, node: types.Node) -> types.Task | None:
@@ -44,8 +57,10 @@ def _known_data(seeker: Seeker, assigned: types.Task, node: types.Node) -> Itera
             continue
         mount = mount_on(declared, assigned, node)
         if _was_mounted(seeker, mount, node):
-            is_strict = seeker.spec.stateful and _was_mounted_here(seeker, mount, node)
+            is_strict = insists(seeker) and _was_mounted_here(seeker, mount, node)
             yield types.ExpectedData(mount=index, mounted=True, mounted_here=is_strict)
+        elif _has_files_elsewhere(seeker, declared, node):
+            yield types.ExpectedData(mount=index, has_files=True)
         elif is_local_volume(declared) and _has_own_data(seeker, mount.source, node):
             yield types.ExpectedData(mount=index)
 

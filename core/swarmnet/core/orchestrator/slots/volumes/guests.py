@@ -19,6 +19,7 @@ from swarmnet.core.orchestrator.slots.volumes.outcomes import (
     await_reports,
     list_nodes,
 )
+from swarmnet.core.orchestrator.slots.volumes.protection import is_stateful
 from swarmnet.core.orchestrator.slots.volumes.seeker import Seeker
 
 
@@ -73,7 +74,9 @@ def _stateful_copies(seeker: Seeker, source: str) -> list[Copy] | Fresh | Blocke
 
     # The owner's first slot may yet get its copy on any node.
     if not any(copy.is_active or copy.first_slot <= 1 for copy in current):
-        owners = (service for service in other_writers(seeker, source) if service.spec.stateful)
+        owners = (
+            service for service in other_writers(seeker, source) if is_stateful(seeker.transaction, service)
+        )
         if (owner := next(owners, None)) is not None:
             return _copies_before_first_start(seeker, owner, source, copies)
 

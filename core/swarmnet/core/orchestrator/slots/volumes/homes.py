@@ -12,14 +12,14 @@ from typing import NamedTuple, TypeAlias
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
+from swarmnet.core.orchestrator.mounts import is_single_writer, local_mounts, local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node, needs_room
-from swarmnet.core.orchestrator.slots.nodes import is_lost, is_rejoined_as, is_shutting_down
+from swarmnet.core.orchestrator.slots.nodes import is_lost, is_rejoined_as
+from swarmnet.core.orchestrator.slots.volumes.directories import Directories
 from swarmnet.core.orchestrator.slots.volumes.names import name_on, slot_task, volumes_on
 from swarmnet.core.orchestrator.slots.volumes.reports import Reports
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_wanted
 from swarmnet.core.store.objects import copy_of
-from swarmnet.core.text.timestamps import seconds
 
 
 class Home(NamedTuple):
@@ -62,6 +62,7 @@ class Homes:
     def __init__(self) -> None:
         self.reports = Reports()
         self._nodes: dict[str, types.Node] = {}
+        self.directories = Directories(self.reports, self._nodes)
         self._services: dict[str, types.Service] = {}
         self._service_ids: dict[str, str] = {}
         self._homes: dict[str, dict[int, tuple[Home, ...]]] = {}
@@ -80,7 +81,6 @@ class Homes:
         """The ids of the tasks of start-first updates, which move the home only once they run."""
         self._ended: dict[str, types.Task] = {}
         """The ended tasks that used local volumes and needed room on their node."""
-        self._reboots: dict[str, float] = {}
 
     def of(self, task: types.Task) -> Home | None:
         """Return the home of a task's slot, if the task and the home have volumes that are a node's own."""
@@ -92,7 +92,11 @@ class Homes:
 
     def last_task_id(self, task: types.Task) -> str:
         """Return the id of the task that gave a slot its home, or ""."""
-        return next((home.task_id for home in self._known(task)), "")
+        return next((home.task_id for home in self._known(task)), self.directories.home(task).task_id)
+
+    def slots_of(self, service_id: str) -> Iterable[int]:
+        """Return the numbers of a service's slots that have a home."""
+        return self._homes.get(service_id, ())
 
     def own_part(self, task: types.Task) -> types.Task:
         """Return the task without the named volumes that its slot's worker has found to be shared."""
@@ -125,10 +129,6 @@ class Homes:
     def mounting(self, name: str) -> Collection[str]:
         """Return the ids of the tasks that use a volume of this name now."""
         return self._mounting.get(name, ())
-
-    def rebooted_at(self, node_id: str) -> float | None:
-        """Return when a node last went down after an announced shutdown, or returned from one."""
-        return self._reboots.get(node_id)
 
     def is_certain(self, home: Home) -> bool:
         """Report whether a slot cannot have moved on from its home without the managers' knowledge."""
@@ -170,8 +170,10 @@ class Homes:
 
     def replace_task(self, old: types.Task | None, new: types.Task | None) -> None:
         if new is not None and new.spec.mounts:
-            if _uses_home(new) and new.service_id in self._services:
-                self._follow(old, new)
+            if new.service_id in self._services:
+                self.directories.follow_task(old, new)
+                if _uses_home(new):
+                    self._follow(old, new)
             if _occupies(new) and new.meta.id not in self._alive:
                 self._alive[new.meta.id] = names = tuple(volumes_on(new, self._node(new.node_id)))
                 for name in names:
@@ -254,6 +256,8 @@ class Homes:
                 self._residents.setdefault(name, {})[service_id, slot] = homes[0]
 
     def replace_service(self, old: types.Service | None, new: types.Service | None) -> None:
+        if old is not None:
+            self.directories.follow_service(old, new)
         if new is not None:
             self._services[new.meta.id], self._service_ids[new.spec.name] = new, new.meta.id
         elif old is not None:
@@ -272,6 +276,7 @@ class Homes:
             self._save_left({each.name for each in before.capabilities.volumes.copies})
         if new is None:
             self._release_shared(id_, before.capabilities.volumes)
+            self.directories.remove_node(id_, self._services)
         removed = self.reports.replace(id_, before.capabilities.volumes, after.capabilities.volumes)
         if new is None:
             for name, users in self._left.get(id_, {}).items():
@@ -279,15 +284,12 @@ class Homes:
                     e for e in self.reports.copies.of(name) if is_rejoined_as(before, self._node(e))
                 ):
                     self._mark_left(other, [name], *users - self._living_on(name, other))
-            for each in self._nodes, self._left, self._left_before, self._reboots:
+            for each in self._nodes, self._left, self._left_before:
                 each.pop(id_, None)
             return
         self._nodes[id_] = new
         for name in removed if new.capabilities.HasField("volumes") else ():
             self._forget_copy(name, id_)
-        was_off, is_off = is_shutting_down(before), is_shutting_down(new)
-        if was_off != is_off or (is_off and before.state != new.state):
-            self._reboots[id_] = seconds(new.meta.updated_at)
 
     def _forget_copy(self, name: str, node_id: str) -> None:
         """Release the idle slots of a removed copy. A slot that should run may only lack its disk for now."""
@@ -296,7 +298,8 @@ class Homes:
         for service, slot, home in list(self.residents(name)):
             is_idle = slot > service.spec.replicas or is_job(service.spec)
             # Only `volume rm` gives up a stateful slot's data.
-            is_missed = service.spec.stateful and self.reports.missing.on(name, node_id)
+            is_protected = service.spec.stateful or is_single_writer(service.spec)
+            is_missed = is_protected and self.reports.missing.on(name, node_id)
             if home.node_id == node_id and is_idle and not is_missed and home.task_id not in self._alive:
                 self._release(service, slot, home, name)
 
@@ -321,7 +324,7 @@ class Homes:
                 self._set(service_id, slot, tuple(each._replace(recovered=True) for each in homes))
 
     def freeze(self) -> Callable[[], bytes]:
-        saved = store.SlotHomes(has_left=True, reboots=self._reboots)
+        saved = store.SlotHomes(has_left=True, directories=self.directories.freeze())
         for service_id, slots in self._homes.items():
             for slot, homes in slots.items():
                 for home in homes:
@@ -333,7 +336,7 @@ class Homes:
     def restore(self, encoded: bytes) -> None:
         saved = store.SlotHomes.FromString(encoded)
         self._homes, self._residents = {}, {}
-        self._reboots.update(saved.reboots)
+        self.directories.restore(e for e in saved.directories if e.service_id in self._services)
         for each in (each for each in saved.homes if each.service_id in self._services):
             task = slot_task(self._services[each.service_id], each.slot)
             names = (

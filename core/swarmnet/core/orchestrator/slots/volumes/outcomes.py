@@ -31,10 +31,10 @@ class Fresh(NamedTuple):
 
 
 class Blocked(NamedTuple):
-    """The task must not start. If there are `choices`, an operator can end the wait by choosing one."""
+    """The task must not start. Unless `choices` is None, an operator may choose one, or an empty volume."""
 
     reason: str
-    choices: Sequence[Copy] = ()
+    choices: Sequence[Copy] | None = None
     until: float | None = None
     """The time at which to look again, even if no copy has changed."""
 
@@ -49,7 +49,7 @@ def await_reports(slot: SlotName, nodes: Iterable[types.Node], copies: Sequence[
         f"the swarm was recovered, and {list_nodes(nodes)} may have newer data. The slot waits until "
         "those nodes have connected or are removed"
     )
-    return Blocked(f"{reason}. Or {_choice(slot, copies)}" if copies else reason, copies)
+    return Blocked(f"{reason}. Or {_choice(slot, copies)}" if copies else reason, copies or None)
 
 
 def await_choice(slot: SlotName, copies: Sequence[Copy]) -> Blocked:
@@ -67,6 +67,19 @@ def await_volume(slot: SlotName, gone: Copy, others: Sequence[Copy]) -> Blocked:
     return Blocked(f"{reason}. Or {_choice(slot, others)}" if others else reason, [gone, *others])
 
 
+def await_lost(slot: SlotName, name: str, copies: Sequence[Copy]) -> Blocked:
+    reason = (
+        f"the node that had volume {name} was removed. Restore a copy on another node, and run "
+        f"`{choose_command(slot, name)}`. To start without the data, add --empty"
+    )
+    others = f". There are copies on {list_nodes(copy.node for copy in copies)}" if copies else ""
+    return Blocked(reason + others, copies)
+
+
+def choose_command(slot: SlotName, source: str) -> str:
+    return shlex.join(["swarmnet", "volume", "choose", "--node", "NODE", source, str(slot)])
+
+
 def await_restore(slot: SlotName, copy: Copy) -> Blocked:
     node_id = copy.node.meta.id
     command = shlex.join(
@@ -81,6 +94,5 @@ def await_restore(slot: SlotName, copy: Copy) -> Blocked:
 def _choice(slot: SlotName, copies: Sequence[Copy]) -> str:
     names = sorted({copy.name for copy in copies})
     places = (f"{name} on {list_nodes(copy.node for copy in copies if copy.name == name)}" for name in names)
-    volume = "VOLUME" if names[1:] else names[0]
-    command = f"swarmnet volume choose --node NODE {shlex.quote(volume)} {shlex.quote(str(slot))}"
+    command = choose_command(slot, "VOLUME" if names[1:] else names[0])
     return f"choose among {' and '.join(places)} with `{command}`"

@@ -121,6 +121,7 @@ def _after(before: types.VolumeCopy | None, key: Key, uses: Sequence[_Use]) -> t
         users=_last_users(before.users, [use.writer for use in written if use.writer is not None]),
         storage=next(filter(None, (use.storage for use in (*written, *uses))), before.storage),
         refilled=before.refilled and not written,
+        content=types.CONTENT_FILES if before.content == types.CONTENT_EMPTY else before.content,
     )
 
 

@@ -37,9 +37,11 @@ def find_twin(copy: Copy, service: types.Service, slot: int, *, is_resident: boo
 
 def are_twins(service: types.Service, other: types.Service) -> bool:
     """Report whether one of two services may be the other under a name that its stack file has dropped."""
+    if other.meta.id in service.stack_file.listed or service.meta.id in other.stack_file.listed:
+        return False
     if service.HasField("stack_file"):
         return other.meta.id in service.stack_file.omitted or service.meta.id in other.stack_file.omitted
-    # Docker's client does not say what its file lists.
+    # Not every client says what its file lists.
     is_alike = STACK_LABEL in service.spec.labels and _program(service.spec) == _program(other.spec)
     return is_alike or service.meta.id in other.stack_file.omitted
 

@@ -9,7 +9,7 @@ from itertools import filterfalse
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.slots.nodes import is_lost
+from swarmnet.core.orchestrator.slots.nodes import is_lost, may_keep
 from swarmnet.core.orchestrator.slots.volumes import foreign
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
@@ -39,7 +39,7 @@ def find_unused(seeker: Seeker) -> Found | Blocked | None:
     copies = seeker.allowed(unused_copies(seeker))
 
     # After a recovery, a better copy may be on a node that is about to connect.
-    if seeker.spec.stateful and (expected := list(filterfalse(is_lost, seeker.unreported_nodes()))):
+    if seeker.is_stateful and (expected := list(filterfalse(is_lost, seeker.unreported_nodes()))):
         return await_reports(seeker.slot, expected, copies)
 
     best = _best_matches(seeker.slot, copies)
@@ -49,7 +49,7 @@ def find_unused(seeker: Seeker) -> Found | Blocked | None:
         return _await_foreign_choice(seeker, rivals)
 
     # A stateful slot waits for a container to leave its data. Others are not drawn to it.
-    if not (seeker.spec.stateful or seeker.is_guest):
+    if not (seeker.is_stateful or seeker.is_guest):
         best = [copy for copy in best if not copy.container_beside(seeker.task.spec)]
     found = seeker.found(best, is_required=False)
 
@@ -92,7 +92,17 @@ def start_fresh(seeker: Seeker) -> Fresh:
             advice = advice or twin_reason(copy, seeker.service, twin)
         elif _is_due_to_sibling(seeker, copy) and not _is_in_use(seeker, copy):
             avoid.add(copy.node.meta.id)
-    return Fresh(frozenset(avoid), advice)
+    if unfit := _unfit_for_stack(seeker):
+        advice = advice or "the services of its stack that share its volumes could not run on the other nodes"
+    return Fresh(frozenset(avoid | unfit), advice)
+
+
+def _unfit_for_stack(seeker: Seeker) -> set[str]:
+    """Return the nodes to which the services that share the task's volumes could not follow it."""
+    common = types.ServiceSpec(constraints=seeker.service.stack_file.common_constraints)
+    nodes = seeker.transaction.scan(types.Node) if common.constraints and seeker.has_new_rules else []
+    fit = {e.meta.id for e in nodes if not is_lost(e) and may_keep(e, common) and may_keep(e, seeker.spec)}
+    return {node.meta.id for node in nodes} - fit if fit else set()
 
 
 def _best_matches(slot: SlotName, copies: list[Copy]) -> list[Copy]:
@@ -127,20 +137,20 @@ def _is_in_use(seeker: Seeker, copy: Copy) -> bool:
     # A sibling keeps its copy even while it is scaled away.
     if any(slot.service == seeker.slot.service for slot in copy.writers):
         return True
-    active = [writer.service for writer in copy.writers.values() if writer.is_active]
+    active = [writer for writer in copy.writers.values() if writer.is_active]
     if not active:
         return False
 
     # A renamed service goes to its former name's copy, and waits there until that is gone.
-    if seeker.spec.stateful and any(are_twins(seeker.service, service) for service in active):
+    if seeker.is_stateful and any(are_twins(seeker.service, writer.service) for writer in active):
         return False
 
     # A database that is in use gets a second writer only as the successor of one like it.
-    is_guarded = any(service.spec.stateful for service in active)
+    is_guarded = any(writer.is_stateful for writer in active)
     return not any(
         _succeeds(seeker, user, was_stateful=was_stateful)
         for user, was_stateful in copy.users.items()
-        if not is_guarded or was_stateful == seeker.spec.stateful
+        if not is_guarded or was_stateful == seeker.is_stateful
     )
 
 
@@ -150,7 +160,7 @@ def _succeeds(seeker: Seeker, user: SlotName, *, was_stateful: bool) -> bool:
         return False
     stack = seeker.spec.labels.get(STACK_LABEL)
     is_of_stack = bool(stack) and user.service.startswith(f"{stack}_")
-    return is_of_stack or (was_stateful and seeker.spec.stateful)
+    return is_of_stack or (was_stateful and seeker.is_stateful)
 
 
 def _is_due_to_sibling(seeker: Seeker, copy: Copy) -> bool:
