@@ -84,6 +84,8 @@ def test_unquoted_false_overrides_a_label_and_a_variable() -> None:
     assert spec_of(load(on)).stateful
     stack = load(on, on.replace("true", "false"))
     assert (spec_of(stack).stateful, spec_of(stack).env, stack.warnings) == (False, ["A=false"], [])
+    assert spec_of(stack).HasField("stateful")
+    assert not spec_of(load(web("environment: {A: true}"))).HasField("stateful")
 
 
 def test_ports_are_published_on_their_host_address() -> None:

@@ -14,6 +14,7 @@ from swarmnet.cli.output.durations import ago, rfc3339
 from swarmnet.cli.output.printing import sorted_map
 from swarmnet.cli.parsing.values import port_text
 from swarmnet.core.docker.objects import enum_name, overlay
+from swarmnet.core.docker.option_labels import STATEFUL
 from swarmnet.core.docker.service_document import mount_document, policy_document, spec_document
 from swarmnet.core.network.rules import egress_policy
 from swarmnet.core.network.rules.policy import format_rule
@@ -30,6 +31,10 @@ def service_document(view: control_pb2.ServiceView) -> Mapping[str, Any]:
         if name in document:
             stored = spec_document(spec)
             document[name] = overlay(document[name], stored) | {"Labels": stored["Labels"]}
+    if view.stateful:
+        # Scripts take a service without the label for unprotected, mark it, and then set --stateful=false.
+        # The gateway must not add it: Docker's client would send it back as the option.
+        document["Spec"]["Labels"][STATEFUL] = "true"
     document["Endpoint"]["Spec"] = document["Spec"]["EndpointSpec"]
     document["ServiceStatus"]["DesiredTasks"] = view.desired
     if service.spec.image_digest:
@@ -53,7 +58,7 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Labels", sorted_map(spec.labels)),
         ("Service Mode", mode_name(spec).capitalize()),
         ("Replicas", replicas_text(view)),
-        ("Stateful", "true" if spec.stateful else ""),
+        ("Stateful", _stateful_text(view)),
         ("UpdateStatus", _status_lines(status) if status.state else {}),
         ("Constraints", list(spec.constraints)),
         ("Preferences", list(spec.placement_preferences)),
@@ -89,6 +94,12 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ),
     ]
     return [(heading, value) for heading, value in lines if value]
+
+
+def _stateful_text(view: control_pb2.ServiceView) -> str:
+    if view.service.spec.HasField("stateful"):
+        return str(view.service.spec.stateful).lower()
+    return "true (a single replica with a local volume)" if view.stateful else ""
 
 
 def _mount_text(mount: types.Mount) -> str:

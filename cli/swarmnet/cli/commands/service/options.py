@@ -545,7 +545,10 @@ def _service_options(command: F) -> F:
     command = click.option(
         "--stateful/--no-stateful",
         default=None,
-        help="Never run a replica twice or move it away from its local volumes; wait for its node instead.",
+        help="Never run a replica twice or without its data. Needed only for several replicas or shared "
+        "storage: a single replica that writes to a local volume is stateful by default. With "
+        "--stateful=false, it may start without its data. `service update --label-rm swarmnet.stateful` "
+        "restores the default.",
     )(command)
     command = click.option(
         "--log-opt",
