@@ -10,9 +10,10 @@ from typing import Final
 import pytest
 from tests.tools.swarm import CLIENTS, serve
 from tests.unit.control_api import make_swarm
-from tests.unit.local_raft import node, put
+from tests.unit.local_raft import node, put, set_version
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
 
 COMMANDS: Final = r"""
 version
@@ -131,6 +132,31 @@ async def test_refused_commands_explain_why_and_change_nothing(program: str, tmp
             status, _, error = await docker.run(*command.split())
             assert (status != 0, message in error) == (True, True), (command, error)
         assert swarm.state.index == before
+
+
+@pytest.mark.parametrize("program", CLIENTS)
+async def test_managers_learn_which_services_a_stack_file_has(program: str, tmp_path: Path) -> None:
+    swarm = make_swarm()
+    set_version(swarm.state, CURRENT)
+
+    async def deploy(*names: str) -> None:
+        services = {name: {"image": "host", "command": "true", "volumes": ["data:/srv"]} for name in names}
+        stack = {"version": "3.8", "services": services, "volumes": {"data": {}}}
+        (tmp_path / "stack.yml").write_text(json.dumps(stack))
+        await docker.ask("stack", "deploy", "--with-registry-auth", "-c", "stack.yml", "s")
+
+    def look_renamed(*names: str) -> bool:
+        a, b = (next(iter(swarm.state.named(types.Service, f"s_{name}"))) for name in names)
+        pairs = ((a.meta.id, b.stack_file), (b.meta.id, a.stack_file))
+        return any(id_ in e.omitted for id_, e in pairs) and not any(id_ in e.listed for id_, e in pairs)
+
+    async with serve(swarm, tmp_path, program) as docker:
+        await deploy("a", "old")
+        await deploy("a", "new")
+        await docker.ask("service", "update", "-d", "--force", "s_old")
+        assert (look_renamed("old", "new"), look_renamed("a", "new")) == (True, False)
+        await deploy("a", "old", "new")
+        assert not look_renamed("old", "new")
 
 
 async def test_label_update_leaves_the_task_template_unchanged(tmp_path: Path) -> None:

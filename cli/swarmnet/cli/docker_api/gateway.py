@@ -10,6 +10,7 @@ from typing import Final
 from aiohttp import web
 
 from swarmnet.cli.docker_api.clients import Clients, client_of
+from swarmnet.cli.docker_api.deploys import Deploys
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.client.client import Client
 from swarmnet.client.read_only import ReadOnlyClient
@@ -20,7 +21,7 @@ from swarmnet.core.errors import InvalidArgument
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """The handlers' access to the swarm and the local engine, with two small caches."""
+    """The handlers' access to the swarm and the local engine, with the little that they remember."""
 
     swarm: Client
     engine: Engine
@@ -31,6 +32,7 @@ class Gateway:
     """Cache of network names by ID. Names never change, and waiting clients poll five times a second."""
     roots: dict[str, float] = field(default_factory=dict)
     """Cache of the swarm's root certificate, mapped to the entry's expiry time."""
+    deploys: Deploys = field(default_factory=Deploys)
 
     def __post_init__(self) -> None:
         if self.read_only:  # keeps every handler away from secrets

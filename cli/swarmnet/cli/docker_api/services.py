@@ -11,6 +11,7 @@ from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.docker_api.deploys import is_docker_cli, listed_stack
 from swarmnet.cli.docker_api.gateway import (
     body_of,
     filters_of,
@@ -20,6 +21,7 @@ from swarmnet.cli.docker_api.gateway import (
     version_of,
 )
 from swarmnet.core.compat import wording
+from swarmnet.core.compat.features import Feature
 from swarmnet.core.docker.blobs import registry_auth
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.http_errors import not_found, with_docker_commands
@@ -44,11 +46,23 @@ async def list_services(request: web.Request) -> web.Response:
     filters, status = filters_of(request), is_true(request, "status")
     found = (await gateway_of(request).swarm.ListServices(control.ListRequest())).services
     chosen = select((each for each in found if not each.service.spec.mesh), filters, FILTERS)
+    if (stack := listed_stack(filters)) and await _may_follow_deploy(request):
+        gateway_of(request).deploys.begin(request, stack, (each.service for each in chosen))
     return json_response([_filtered(request, service_document(each, status=status)) for each in chosen])
+
+
+async def _may_follow_deploy(request: web.Request) -> bool:
+    gateway = gateway_of(request)
+    if gateway.read_only or not is_docker_cli(request):
+        return False
+    # Release 0.8.0 ignores StackFile.listed, and would take two services of one file for a rename.
+    cluster = (await gateway.swarm.GetCluster(control.GetClusterRequest())).cluster
+    return cluster.cluster_version >= Feature.SINGLE_WRITERS.since
 
 
 @ROUTES.get("/services/{ref}")
 async def get_service(request: web.Request) -> web.Response:
+    gateway_of(request).deploys.end(request)  # every update but a deploy's reads its service first
     found = await _find(request)
     return json_response(
         _filtered(request, service_document(found, defaults=is_true(request, "insertDefaults")))
@@ -76,12 +90,17 @@ def _has_implicit_init_false(spec: types.ServiceSpec) -> bool:
 @ROUTES.post("/services/create")
 async def create_service(request: web.Request) -> web.Response:
     parsed, auth = service_request(await body_of(request)), _auth(request)
-    is_docker_cli = request.headers.get("User-Agent", "").startswith("Docker-Client/")
-    if is_docker_cli and STACK_LABEL not in parsed.spec.labels:
+    if is_docker_cli(request) and STACK_LABEL not in parsed.spec.labels:
         parsed.spec.no_init = False  # `docker service create` sends `Init: false` without the option too
-    wanted = control.CreateServiceRequest(spec=parsed.spec, as_given=parsed.as_given, registry_auth=auth)
+    deploy = gateway_of(request).deploys.find(request, parsed.spec)
+    file = deploy.stack_file(parsed.spec) if deploy else None
+    wanted = control.CreateServiceRequest(
+        spec=parsed.spec, as_given=parsed.as_given, registry_auth=auth, stack_file=file
+    )
     with _only_swarm_networks():
         created = await gateway_of(request).swarm.CreateService(wanted)
+    if deploy:
+        deploy.record(parsed.spec, created.id)
     warnings = [*map(with_docker_commands, created.warnings), *parsed.warnings]
     return json_response({"ID": created.id} | ({"Warnings": warnings} if warnings else {}), 201)
 
@@ -97,13 +116,22 @@ async def update_service(request: web.Request) -> web.Response:
     parsed, auth = service_request(await body_of(request)), _auth(request)
     if parsed.spec.no_init and _has_implicit_init_false((await _find(request)).service.spec):
         parsed.spec.no_init = False
+    deploy = gateway_of(request).deploys.find(request, parsed.spec)
+    file = deploy.stack_file(parsed.spec, ref) if deploy else None
     wanted = control.UpdateServiceRequest(
-        ref=ref, spec=parsed.spec, as_given=parsed.as_given, version=version, registry_auth=auth
+        ref=ref,
+        spec=parsed.spec,
+        as_given=parsed.as_given,
+        version=version,
+        registry_auth=auth,
+        stack_file=file,
     )
     if parsed.spec.force_update:  # a forced update also picks up a tag that has moved
         wanted.resolve_image = parsed.spec.force_update != (await _find(request)).service.spec.force_update
     with _only_swarm_networks():
         done = await swarm.UpdateService(wanted)
+    if deploy:
+        deploy.record(parsed.spec, done.service.service.meta.id)
     warnings = [*map(with_docker_commands, done.warnings), *parsed.warnings]
     if wants_previous_auth and auth is None:
         warnings.append("registryAuthFrom has no effect: the service keeps its current registry credentials")

@@ -34,6 +34,7 @@ _TIMEOUT_S: Final = 3.0
 @ROUTES.get("/_ping")
 async def ping(request: web.Request) -> web.Response:
     """Respond without contacting a manager. Clients ping before every command to get the API version."""
+    gateway_of(request).deploys.end(request)
     api, builder = await gateway_of(request).engine.negotiate()
     headers = {"Api-Version": str(api), "Swarm": "active/manager", **_NO_CACHE}
     if builder:

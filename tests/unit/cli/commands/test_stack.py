@@ -288,3 +288,32 @@ def test_yaml_scalars_are_parsed_as_in_docker(tmp_path: Path) -> None:
     assert environment == {"A": "on", "B": "22:22", "C": "2026-01-01", "D": "16", "E": None}
     with pytest.raises(InvalidArgument, match="cannot read"):
         load_stack([str(tmp_path / "nothere.yml")], {})
+
+
+def test_deploy_creates_writers_first_and_describes_its_file(host: Host, swarm: Store) -> None:
+    file = host.run_dir / "stack.yml"
+    file.write_text("services: {old: {image: host, volumes: ['x:/x']}}\nvolumes: {x: {}}")
+    deploy(host)
+    file.write_text("""
+services:
+  reader:
+    image: host
+    volumes: ["x:/x:ro", "y:/y:ro"]
+    deploy: {placement: {constraints: [node.labels.a==1]}}
+  several: {image: host, volumes: ["x:/x"], deploy: {replicas: 2}}
+  plain: {image: host}
+  writer: {image: host, volumes: ["x:/x"], deploy: {placement: {constraints: [node.labels.b==1]}}}
+volumes: {x: {}, y: {}}
+""")
+    created = [line.rpartition("_")[2] for line in deploy(host).out.splitlines()]
+    assert created == ["writer", "several", "plain", "reader"]
+    services = {each.spec.name.removeprefix("shop_"): each for each in swarm.state.all(types.Service)}
+    omitted = [services["old"].meta.id]
+    in_group = types.StackFile(
+        omitted=omitted,
+        common_volumes=["shop_x", "shop_y"],
+        common_constraints=["node.labels.a==1", "node.labels.b==1"],
+    )
+    assert (services["writer"].stack_file, services["reader"].stack_file) == (in_group, in_group)
+    assert services["several"].stack_file == types.StackFile(omitted=omitted)
+    assert not services["plain"].HasField("stack_file")
