@@ -12,7 +12,7 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import MAX_OMITTED_SERVICES
-from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
+from swarmnet.core.orchestrator.mounts import is_single_writer, local_mounts, local_volumes
 from swarmnet.core.orchestrator.storage import writable_mounts
 
 _PER_SERVICE: Final = re.compile(r"\{\{[^}]*\.Service\.")
@@ -51,7 +51,8 @@ def volume_groups(specs: Iterable[types.ServiceSpec]) -> dict[str, list[types.Se
     """
     groups: list[tuple[set[str], list[types.ServiceSpec]]] = []
     for spec in specs:
-        if is_single_replica(spec) and (volumes := _common_volumes(spec)):
+        is_single = spec.mode == types.SERVICE_MODE_REPLICATED and spec.replicas <= 1
+        if is_single and (volumes := _common_volumes(spec)):
             members = [spec]
             for joined in [each for each in groups if each[0] & volumes]:
                 groups.remove(joined)
@@ -62,13 +63,8 @@ def volume_groups(specs: Iterable[types.ServiceSpec]) -> dict[str, list[types.Se
 
 
 def may_be_stateful(spec: types.ServiceSpec) -> bool:
-    if spec.HasField("stateful"):
-        return spec.stateful
-    return is_single_replica(spec) and any(not each.read_only for each in local_mounts(spec))
-
-
-def is_single_replica(spec: types.ServiceSpec) -> bool:
-    return spec.mode == types.SERVICE_MODE_REPLICATED and spec.replicas <= 1
+    """Report whether a service will be stateful, unless its worker finds that its volumes are shared."""
+    return spec.stateful or (is_single_writer(spec) and not all(e.read_only for e in local_mounts(spec)))
 
 
 @dataclass

@@ -19,6 +19,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.migrate import secret_reader, switching
+from swarmnet.core.compat.version import V0_8
 from swarmnet.core.errors import Unavailable
 from swarmnet.manager.store import Store
 
@@ -172,7 +173,6 @@ def test_plan_names_data_ports_and_differences_and_changes_nothing(both):
         "node w2: add labels disk=ssd",
         "lacks --docker-host",
         "network back: create, encrypted",
-        "becomes stateful",
         "data: data on w3",
         "copies that Docker is not using: on w1",
         "by name from blog_app",
@@ -207,7 +207,7 @@ def test_import_copies_what_a_stack_uses_starts_nothing_and_can_be_repeated(both
     assert [each.data for each in both.state.all(store.SecretData)] == [SECRET]
     assert both.names(types.Config) == {"site"}
     assert "ingress" not in both.names(types.Service)
-    assert both.spec("shop_db").stateful
+    assert not both.spec("shop_db").HasField("stateful")
     assert "Made 0 changes" in both.migrate("import --apply --read-secrets shop")
     both.migrate("switch shop")
     assert both.running_on("shop_app") == ["w2"]
@@ -215,19 +215,39 @@ def test_import_copies_what_a_stack_uses_starts_nothing_and_can_be_repeated(both
     assert not any("sweep" in path or "seed" in path for _, path in both.docker.changes)
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [
-        {"UpdateConfig": {"Order": "start-first"}},
-        {"Labels": {"swarmnet.stateful": "false"}},
-        {"Mode": {"Replicated": {"Replicas": 2}}},
-        {"container": mount("data", ReadOnly=True)},
-    ],
-)
-def test_only_a_single_writer_that_stops_first_becomes_stateful(both, fields):
-    both.docker.add("shop_db", "w3", **{"container": mount("data")} | fields)
+def test_database_stays_with_its_data_after_its_unchanged_file_and_a_drain(both):
+    both.docker.add("shop_db", "w3", container=mount("shop_data"))
+    both.copies("shop_data", "w3")
+    both.migrate("import --apply")
+    both.migrate("switch shop")
+    db = {"image": both.spec("shop_db").image, "volumes": ["data:/data"], "networks": ["net"]}
+    stack = {"services": {"db": db}, "volumes": {"data": {}}, "networks": {"net": {"external": True}}}
+    (file := both.folder / "stack.yml").write_text(json.dumps(stack))
+    assert "stateful" not in both.run(f"stack deploy -c {file} shop")
+    both.run("node update --availability=drain w3")
+    assert {each.node_id for each in both.starts if each.spec.name == "shop_db"} == {"node-w3"}
+
+
+def test_import_is_refused_until_the_cluster_protects_single_replicas(both):
+    both.add_shop()
+    local.set_version(both.state, V0_8)
+    assert "needs release 0.9.0 or later on every node" in both.migrate("import --apply", 1)
+
+
+def test_stateful_mark_of_an_earlier_import_is_not_carried_to_several_replicas(both):
+    both.add_shop()
+    both.migrate("import --apply")
+    both.run("service update -d --stateful shop_db")
+    both.docker.spec("shop_db")["Mode"]["Replicated"]["Replicas"] = 2
+    assert "Import it again" in both.migrate("switch shop", 1)
     both.migrate("import --apply")
     assert not both.spec("shop_db").stateful
+
+
+@pytest.mark.parametrize(("hosts", "is_noted"), [(("w1",), False), (("w1", "w2"), True)])
+def test_plan_notes_bind_mounts_that_keep_no_task_on_its_host(both, hosts, is_noted):
+    both.docker.add("shop_db", *hosts, container=mount("/srv/data", "bind"))
+    assert ("keep no task on its host" in both.migrate("import")) == is_noted
 
 
 def test_network_keeps_its_subnet_unless_swarmnet_uses_it_and_never_loses_its_encryption(both):
@@ -304,14 +324,36 @@ def test_docker_returns_to_the_copy_and_the_scale_that_swarmnet_last_had(both):
     assert (both.docker.slots("shop_db"), len(both.docker.slots("shop_web"))) == ({1: "w2"}, 3)
 
 
-def test_second_switch_follows_docker_to_another_copy(both):
-    both.add_shop()
+@pytest.mark.parametrize(
+    ("mounts", "hosts", "has_files"),
+    [
+        (["data"], ("w3",), True),
+        (["v{{.Task.Slot}}"], ("w3", "w2"), True),
+        (["/srv/data"], ("w3",), True),
+        (["/srv/data"], ("w3",), False),
+        (["/srv/a", "/srv/b"], ("w3",), False),
+        (["data", "/srv/data"], ("w3",), True),
+        (["/srv/{{.Task.Slot}}"], ("w3", "w2"), True),
+        (["/srv/{{.Task.Slot}}"], ("w3", "w2"), False),
+        (["/srv/{{.Task.Slot}}", "data"], ("w3", "w2"), False),
+    ],
+)
+def test_second_switch_follows_docker_to_another_host(both, mounts, hosts, has_files):
+    kinds = {each: "bind" if each.startswith("/") else "volume" for each in mounts}
+    container = {
+        "Mounts": [{"Type": kinds[e], "Source": e, "Target": f"/m{n}"} for n, e in enumerate(mounts)]
+    }
+    both.docker.add("shop_db", *hosts, container=container)
+    for name in ("data", "v1", "v2"):
+        both.copies(name, *HOSTS)
     both.migrate("import --apply")
     both.migrate("switch shop")
     both.migrate("switch --back shop")
-    next(each for each in both.docker.tasks if each["ServiceID"] == "id-shop_db")["NodeID"] = "dw1"
+    next(e for e in both.docker.tasks if e["ServiceID"] == "id-shop_db" and e["Slot"] == 1)["NodeID"] = "dw1"
+    both.hosts["w1"].files = set(both.hosts["w3"].files) if has_files else set()
     both.migrate("switch shop")
-    both.check_shop_is_ours(db="w1")
+    both.run("service update -d --force shop_db")
+    assert both.slots("shop_db") == dict(enumerate(hosts, 1)) | {1: "w1"}
 
 
 @pytest.mark.parametrize(
@@ -442,13 +484,7 @@ def test_service_that_docker_scaled_to_zero_keeps_its_changes_and_takes_no_doubt
     both.hosts["w1"].volumes.clear()
     both.wait(0)
     assert "shop_db has no replicas in swarmnet" in both.migrate("switch shop")
-    assert (both.spec("shop_db").stateful, both.spec("shop_db").env) == (True, ["V=3"])
-
-
-def test_writer_that_is_scaled_to_zero_becomes_stateful(both):
-    both.docker.add("shop_db", container=mount("data"))
-    both.migrate("import --apply")
-    assert both.spec("shop_db").stateful
+    assert both.spec("shop_db").env == ["V=3"]
 
 
 def test_running_job_delays_a_switch(both):

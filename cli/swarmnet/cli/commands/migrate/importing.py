@@ -12,6 +12,8 @@ from swarmnet.cli.commands.migrate.secret_reader import read_secrets
 from swarmnet.cli.commands.service.registry_auth import Logins
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo, pluralize
+from swarmnet.client.old_managers import check_supported
+from swarmnet.core.compat.features import Feature
 from swarmnet.core.docker.migration.plan import Item, Ours, Planner, Theirs
 from swarmnet.core.docker.migration.record import as_started, is_stopped
 from swarmnet.core.docker.migration.swarms import listed
@@ -42,6 +44,8 @@ class Import:
         self, stacks: Sequence[str], services: Sequence[str], *, read_secrets: bool, with_registry_auth: bool
     ) -> None:
         """Read both swarms, have the managers check each object, and print the plan."""
+        # An older cluster would move an imported database away from its volume.
+        check_supported(self._manager.GetCluster(control.GetClusterRequest()).cluster, Feature.SINGLE_WRITERS)
         theirs, ours = self._read()
         self._secret_ids = {each["Spec"]["Name"]: each["ID"] for each in theirs.secrets}
         self._items = Planner(theirs, ours, stacks, services, read_secrets=read_secrets).plan()

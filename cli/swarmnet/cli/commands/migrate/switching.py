@@ -171,6 +171,11 @@ class Switch:
         self._target, waits = self._to.read(self._names), []
         for move in self._moves():
             waits += self._update(self._to, self._target, move.starting())
+            for slot, node, directory in move.directory_choices():
+                with suppress(FailedPrecondition):  # the slot does not wait for this one
+                    self._manager.ChooseVolume(
+                        control.ChooseVolumeRequest(empty_ref=directory, node=node.meta.id, slot=slot)
+                    )
             waits += filter(None, [move.waits_for()])
         return waits
 

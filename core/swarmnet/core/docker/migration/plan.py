@@ -22,14 +22,14 @@ from swarmnet.core.docker.migration.swarms import Swarm, host_of, listed
 from swarmnet.core.docker.migration.switch import Move, without_engine
 from swarmnet.core.docker.networks import VNIS, network_request
 from swarmnet.core.docker.objects import Document
-from swarmnet.core.docker.option_labels import STATEFUL, port_name
+from swarmnet.core.docker.option_labels import port_name
 from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network.faults.beside_docker import IMPORTED_LABEL
 from swarmnet.core.orchestrator.constraints import parse_constraint
-from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.mounts import local_mounts
+from swarmnet.core.orchestrator.modes import REPLICATED, is_job
+from swarmnet.core.orchestrator.mounts import is_single_writer
 from swarmnet.core.text.timestamps import seconds
 
 _NETWORK_KEYS: Final = ("Name", "Driver", "IPAM", "Internal", "Attachable", "EnableIPv6")
@@ -85,8 +85,8 @@ def is_outdated(move: Move, document: Document) -> bool:
     record = record_of(move.arriving) or Record()
     if record.origin != fingerprint(document, own_spec(move.leaving)):
         return True
-    # Only a single replica becomes stateful.
-    return bool(homes.data_of(move.leaving)) and (record.replicas > 1) != (move.last_run.replicas > 1)
+    # The import of release 0.8.0 marked single replicas as stateful, which several must not inherit.
+    return move.arriving.stateful and record.replicas <= 1 < move.last_run.replicas
 
 
 def with_spec(document: Document, spec: types.ServiceSpec) -> Document:
@@ -287,8 +287,6 @@ class Planner:
             item.request = control.UpdateServiceRequest(
                 ref=existing.meta.id, version=existing.meta.version, spec=stopped
             )
-        if stopped.stateful and STATEFUL not in own.labels:
-            item.notes.append(f"becomes stateful; in a stack file, add {STATEFUL}: 'true' to deploy.labels")
         planned = types.Service(meta=types.Meta(id="planned"), spec=stopped)
         imported = replace(ours, nodes=self._labelled_workers, services={item.name: planned})
         item.notes += self._service_notes(Move(item.name, docker, imported), document)
@@ -314,13 +312,6 @@ class Planner:
         for file in (*spec.secrets, *spec.configs):
             file.id = file.name
         spec.constraints[:] = [self._constraint(item, each) for each in spec.constraints]
-        writes = any(not each.read_only for each in local_mounts(spec))
-        is_single = spec.mode == types.SERVICE_MODE_REPLICATED and spec.replicas <= 1  # 0 during a backup
-        if is_single and writes and STATEFUL not in own.labels:
-            if types.UPDATE_ORDER_START_FIRST in (spec.update.order, spec.rollback.order):
-                item.notes.append("is not made stateful, because its order is start-first")
-            else:
-                spec.stateful = True
         return spec
 
     def _constraint(self, item: Item, text: str) -> str:
@@ -363,8 +354,8 @@ def _mount_notes(spec: types.ServiceSpec) -> Iterator[str]:
             yield f"loses the anonymous volume at {mount.target}, as it does whenever a task is replaced"
         if mount.source.endswith("/docker.sock"):
             yield f"sees Docker's swarm through {mount.source}; `swarmnet docker-api` serves this one"
-    if homes.written_directories(spec):
-        yield "a bind mount holds no task on its host after the switch; a constraint does"
+    if homes.written_directories(spec) and spec.mode in REPLICATED and not is_single_writer(spec):
+        yield "its bind mounts keep no task on its host after the switch; a constraint does"
 
 
 def _planned(item: Item, plan: Any, document: Document) -> Item:

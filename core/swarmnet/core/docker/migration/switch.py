@@ -18,6 +18,7 @@ from swarmnet.core.docker.migration.record import (
     stopped_spec,
 )
 from swarmnet.core.docker.migration.swarms import DOCKER, Swarm, is_ready, listed
+from swarmnet.core.docker.stack_files import may_be_stateful
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.storage import writable_mounts
 from swarmnet.core.orchestrator.task_display import state_name, task_name
@@ -109,6 +110,19 @@ class Move:
             for slot, host in self.homes:
                 if slot and (copies := self._copies(slot, host)):
                     yield f"{self.name}.{slot}", self.target.hosts[host], copies[0]
+
+    def directory_choices(self) -> Iterator[tuple[str, types.Node, str]]:
+        """Yield each slot that may wait for files that Docker has moved it away from, with its directories.
+
+        The data to go on with is what Docker last used, even if that is an empty directory.
+        """
+        if self.target.name == DOCKER or (record := record_of(self.arriving)) is None:
+            return
+        waiting = {each.slot for each in self._target_tasks() if each.slot and not is_placed(each)}
+        for slot, host in self.homes:
+            if slot in waiting and (slot, host) not in record.homes:
+                for directory in homes.written_directories(self.wanted):
+                    yield f"{self.name}.{slot}", self.target.hosts[host], directory
 
     def _copies(self, slot: int, host: str) -> list[str]:
         """Return the volumes of a slot that can hold it on a host. Only swarmnet's nodes report any."""
@@ -264,7 +278,7 @@ class Move:
                         f"the worker on {host} lists no volume {name}. Check that it and its engine are "
                         "running. If the volume is gone, restore it there"
                     )
-                elif self.arriving.stateful and (writers := _other_writers(volume, moving)):
+                elif may_be_stateful(self.wanted) and (writers := _other_writers(volume, moving)):
                     yield (
                         f"it is stateful, and would wait for {listed(writers)}, which writes to {name} on "
                         f"{host}. Stop that container, or switch its service too"
