@@ -111,3 +111,11 @@ async def test_adopted_process_keeps_its_claim_until_it_has_exited(tmp_path, nam
     await executor.forget_all()
     await executor.close()
     assert (while_stopping, executor.claims()) == ({test_executor.TASK: Claim("web.1", "", DATA)}, {})
+
+
+@pytest.mark.parametrize(("replicas", "blocker"), [(1, "old"), (2, "")])
+def test_single_writer_of_a_directory_waits_for_its_orphan_despite_start_first(replicas, blocker):
+    mount = types.Mount(type=types.MOUNT_TYPE_BIND, source="/srv/db")
+    spec = types.ServiceSpec(replicas=replicas, mounts=[mount], update={"order": "UPDATE_ORDER_START_FIRST"})
+    new = types.Task(meta={"id": "new"}, service_id="s", spec=spec, desired_state=RUNNING)
+    assert Occupants({"old": Claim("web.1", "s")}, {"new": new}).find_blocker(new, "web.1") == blocker

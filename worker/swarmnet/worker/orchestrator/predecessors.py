@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.mounts import DataUse, data_use
+from swarmnet.core.orchestrator.mounts import DataUse, data_use, is_single_writer
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,5 +77,5 @@ class Occupants:
         if self._is_wanted(other_id):  # in a start-first update or rollback, it stops only after this start
             return False
         return task.spec.update.order != types.UPDATE_ORDER_START_FIRST or (
-            is_removed and (shares_volume or keeps_data(task))
+            is_removed and (shares_volume or is_single_writer(task.spec))
         )
