@@ -14,7 +14,8 @@ _PORTS: Final = range(12_000, 32_000)
 """Ports below ip_local_port_range, so that no outgoing connection takes one before its server listens."""
 _choose: Final = random.SystemRandom().choice
 _allocated: Final[set[int]] = set()
-_LOCK_FILE: Final = os.open("/tmp/swarmnet-tests-ports", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+_LOCK_PATH: Final = f"/tmp/swarmnet-tests-ports-{os.geteuid()}"  # a user cannot open that of root
+_LOCK_FILE: Final = os.open(_LOCK_PATH, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
 """A lock file. A process locks one byte for each port it allocates, as its server may listen much later."""
 
 
