@@ -17,11 +17,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import Final
+from unittest.mock import patch
 
 import structlog
 from tests.sim.rotation_world import World
 
 from swarmnet.core.limits import RETIRE_GRACE_S, SHORT_RETIRE_GRACE_S
+from swarmnet.worker.network.netlink import conntrack_settings
 
 Event = tuple[str, ...]
 """An event's name and its arguments."""
@@ -134,7 +136,11 @@ async def world(
     names: Sequence[str], keyless: frozenset[str] = frozenset(), *, upgraded: bool = True
 ) -> AsyncIterator[World]:
     """Yield a stable world in which epoch 1 is current."""
-    with tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder:
+    with (
+        tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder,
+        # The real data path would set this machine's conntrack timeouts.
+        patch.object(conntrack_settings, "_SETTINGS", Path("/nonexistent/netfilter")),
+    ):
         made = World(Path(folder), tuple(names), keyless, upgraded=upgraded)
         await made.settles()
         yield made
