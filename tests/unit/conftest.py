@@ -1,11 +1,13 @@
-"""Lengthens the product's timeouts for unit tests, so that a stall of the machine does not trigger one.
+"""Makes unit tests independent of the machine.
 
+The product's timeouts are lengthened, so that a stall of the machine does not trigger one.
 A test of a timeout sets it itself, with `monkeypatch` or `keep_grpc_timeout`.
 Compiled modules keep their constants.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from inspect import signature
@@ -16,6 +18,9 @@ import grpc.aio
 import pytest
 from aiohttp import ClientTimeout
 from tests.support.timeouts import NEVER_S
+
+from swarmnet.worker.network.firewall import xtables
+from swarmnet.worker.network.netlink import conntrack_settings
 
 _TIMEOUTS: Final = {
     "cli.commands.exec_session": "_EXIT_TIMEOUT_S",
@@ -150,6 +155,30 @@ def no_docker_swarm() -> Iterator[None]:
     """Keep tests from asking this machine's engine whether it is in a swarm."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("swarmnet.host.system.docker_swarm.ENGINE", Path("/nonexistent"))
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def processor_without_amx() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("swarmnet.cli.lab.uml_registers._PROCESSORS", Path(os.devnull))
+        yield
+
+
+@pytest.fixture(autouse=True)
+def idle_host(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Make every disk half empty, and hide conntrack and iptables. Tests that need root use the real ones."""
+    statvfs = os.statvfs
+
+    def half_empty(path: Path) -> os.statvfs_result:
+        real, total, free = statvfs(path), 1 << 24, 1 << 23  # of blocks, and of inodes
+        return os.statvfs_result((4096, 4096, *(total, free, free) * 2, real.f_flag, real.f_namemax))
+
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.get_closest_marker("root"):
+            patch.setattr(os, "statvfs", half_empty)
+            patch.setattr(conntrack_settings, "_SETTINGS", Path("/nonexistent/netfilter"))
+            patch.setattr(xtables.Family, "used_tables", lambda _: [])
         yield
 
 
