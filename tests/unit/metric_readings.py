@@ -40,7 +40,9 @@ def manager_reading() -> of_manager.Reading:
     for item in (node, scope, task):
         put(state, item)
     swarm = asyncio.run(of_manager.read_swarm(state, lambda _: ("node",)))
-    swarm = replace(swarm, conditions={("w2", "blocked", "w1", "UDP port 4789"): 1}, waiting_slots={("db",): 1})
+    swarm = replace(
+        swarm, conditions={("w2", "blocked", "w1", "UDP port 4789"): 1}, waiting_slots={("db",): 1}
+    )
     return of_manager.Reading(raft, {"BAD_TOKEN": 3}, lag=LoopLag(), swarm=swarm)
 
 

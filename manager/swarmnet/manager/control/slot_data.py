@@ -2,69 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Iterator
 from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job, is_single
-from swarmnet.core.orchestrator.mounts import local_mounts, local_volumes
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.destination import Destination, Destinations
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
-from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
-from swarmnet.core.orchestrator.slots.volumes.names import slot_task
+from swarmnet.core.orchestrator.slots.volumes.homes import Homes
+from swarmnet.core.orchestrator.slots.volumes.names import SlotName, slot_task, volumes_on
 from swarmnet.core.orchestrator.slots.volumes.protection import is_stateful, service_of
 from swarmnet.core.orchestrator.slots.volumes.waits import waiting_tasks
 from swarmnet.core.orchestrator.task_display import describe_left_behind, return_advice
 from swarmnet.core.orchestrator.task_reasons import reason_of
-from swarmnet.core.orchestrator.tasks import is_running, is_wanted
+from swarmnet.core.orchestrator.tasks import is_placed, is_running, is_wanted
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.core.text.timestamps import seconds
-from swarmnet.manager.control.node_queries.uses import expand_names
 
 _MAX_WAITS: Final = 5
 
 
-def waiting_slots(state: State, service: types.Service, now: float) -> Iterator[control.SlotOnNode]:
-    """Yield the slots of a stateful service whose node is silent, or cannot take their next task."""
-    if not is_stateful(state, service):
+def describe_data(state: State, service: types.Service, view: control.ServiceView, now: float) -> None:
+    """Add to a service's view what its slots wait for, and which data they lack or have left."""
+    view.stateful = is_stateful(state, service)
+    if not (service.spec.mounts or view.stateful):
         return
-    placement, destinations = state.get_index(Placement), Destinations(Transaction(state), now)
-    for task in placement.tasks_of(service.meta.id).values():
-        node_id = task.node_id if task.unreachable else ""
-        is_next = is_wanted(task) and placement.serving_predecessor(task) is None
-        if is_next and _is_pending(task) and seconds(task.not_before) <= now:
-            found = destinations.of(task, lambda *_: True)
-            node_id = found.node_id if isinstance(found, Destination) and found.advice else ""
-        if node_id:
-            placed = types.Task(service_id=task.service_id, slot=task.slot, node_id=node_id, spec=task.spec)
-            volumes = expand_names(state, placed, local_volumes(state.get_index(Homes).own_part(task).spec))
-            yield control.SlotOnNode(slot=task.slot, node_id=node_id, volumes=volumes)
+    destinations, tasks = (
+        Destinations(Transaction(state), now),
+        state.get_index(Placement).tasks_of(service.meta.id),
+    )
+    for task in waiting_tasks(state, service):
+        pending = destinations.pending(task)
+        found = None if is_placed(task) or not view.stateful else destinations.of(task, lambda *_: True)
+        node_id = (
+            found.node_id if isinstance(found, Destination) else task.node_id if task.unreachable else ""
+        )
+        if view.stateful and (node := state.get(types.Node, node_id)) is not None:
+            view.waiting.add(slot=task.slot, node_id=node_id, volumes=volumes_on(pending.task, node))
+        elif len(view.volume_waits) < _MAX_WAITS:
+            view.volume_waits.append(f"{pending.slot}: {task.message}")
+    for task in {e.slot: e for e in tasks.values() if e.HasField("left_behind") and is_wanted(e)}.values():
+        if names := _still_left(state, task):
+            view.left_behind.add(slot=task.slot, node_id=task.left_behind.node_id, volumes=names)
 
-
-def volume_waits(state: State, view: control.ServiceView) -> list[str]:
-    """Return why the first few slots wait because of their volumes, except those in `view.waiting`."""
-    known = {each.slot for each in view.waiting}
-    others = (task for task in waiting_tasks(state, view.service) if task.slot not in known)
-    return [f"{SlotName(e.spec.name, e.slot)}: {e.message}" for e in islice(others, _MAX_WAITS)]
-
-
-def stale_readers(state: State, service: types.Service, now: float) -> Iterator[control.SlotOnNode]:
-    """Yield where a single replica that only reads should be, if its volumes' writer is on another node."""
-    if not service.spec.mounts:
-        return
-    mounts = local_mounts(state.get_index(Homes).own_part(slot_task(service, 1)).spec)
-    if not (mounts and is_single(service.spec) and all(each.read_only for each in mounts)):
-        return
-    destinations, task = Destinations(Transaction(state), now), slot_task(service, 1)
-    found = destinations.by_volumes(task, lambda *_: True)
-    node = state.get(types.Node, found.node_id) if isinstance(found, Destination) else None
-    nodes = {each.node_id for each in state.get_index(Placement).in_slot(task) if is_running(each)}
-    if node is not None and nodes and node.meta.id not in nodes:
-        volumes = [each.name for each in destinations.copies.on(task, node)]
-        yield control.SlotOnNode(slot=1, node_id=node.meta.id, volumes=volumes)
+    # A single replica that only reads stays where it is when its volumes' writer moves.
+    reader = destinations.pending(slot_task(service, 1))
+    if is_single(service.spec) and reader.read and not reader.written:
+        found = destinations.by_volumes(slot_task(service, 1), lambda *_: True)
+        node = state.get(types.Node, found.node_id) if isinstance(found, Destination) else None
+        nodes = {each.node_id for each in reader.in_slot if is_running(each)}
+        if node is not None and nodes and node.meta.id not in nodes:
+            names = [each.name for each in destinations.copies.on(reader.task, node)]
+            view.stale_readers.add(slot=1, node_id=node.meta.id, volumes=names)
 
 
 def left_on(state: State, node: types.Node, copies: Copies) -> Iterator[types.LeftVolume]:
@@ -83,45 +73,21 @@ def _still_left(state: State, task: types.Task) -> list[str]:
     return [name for name in left.names if own in state.get_index(Homes).left_by(name, left.node_id)]
 
 
-def left_volumes(state: State, tasks: Iterable[types.Task]) -> list[control.SlotOnNode]:
-    """Return the volumes that the tasks' slots have left on nodes that are still in the swarm."""
-    moved = {each.slot: each for each in tasks if each.HasField("left_behind") and is_wanted(each)}
-    return [
-        control.SlotOnNode(slot=task.slot, node_id=task.left_behind.node_id, volumes=names)
-        for task in moved.values()
-        if (names := _still_left(state, task))
-    ]
-
-
 def slot_hint(state: State, task: types.Task) -> str:
     """Return what a task waits for, which tables truncate, or else which data it lacks or has left."""
     if task.unreachable:
         return task.message
     if task.stand_in == types.STAND_IN_EXTRA:
         return "it has an extra task until its unreachable one returns or is replaced"
-    service = service_of(state, task)
-    spec = service.spec
-    if _is_pending(task) and (reason_of(task) == types.TASK_REASON_VOLUME or is_stateful(state, service)):
+    service, left = service_of(state, task), task.left_behind
+    reason = task.state == types.TASK_STATE_PENDING and reason_of(task)
+    if reason and (reason == types.TASK_REASON_VOLUME or is_stateful(state, service)):
         return task.message
     if not is_wanted(task):
-        return task.volume_warning if is_job(spec) else ""
-    return ". ".join(filter(None, (task.volume_warning, _left_hint(state, task, spec))))
-
-
-def _left_hint(state: State, task: types.Task, spec: types.ServiceSpec) -> str:
-    if not task.HasField("left_behind"):
-        return ""
-    left = task.left_behind
-    if (node := state.get(types.Node, left.node_id)) is None:
-        return f"{describe_left_behind(left.names, left.node_id)}, which was removed"
-    names = _still_left(state, task)
-    return (
-        f"{describe_left_behind(names, node.hostname)}. {return_advice(spec, node, names[0])}"
-        if names
-        else ""
-    )
-
-
-def _is_pending(task: types.Task) -> bool:
-    """Report whether the scheduler has looked at the task and has not placed it."""
-    return task.state == types.TASK_STATE_PENDING and bool(reason_of(task))
+        return task.volume_warning if is_job(service.spec) else ""
+    hints, node = [task.volume_warning], state.get(types.Node, left.node_id)
+    if left.names and node is None:
+        hints.append(f"{describe_left_behind(left.names, left.node_id)}, which was removed")
+    elif node is not None and (names := _still_left(state, task)):
+        hints += describe_left_behind(names, node.hostname), return_advice(service.spec, node, names[0])
+    return ". ".join(filter(None, hints))

@@ -1439,7 +1439,7 @@ class VolumeReport(_message.Message):
 
     @_builtins.property
     def running(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunningSlot]:
-        """the stateful tasks that write to `mounts`. Since 0.8.0"""
+        """the stateful tasks and single replicas that write to `mounts`. Since 0.8.0"""
 
     @_builtins.property
     def out_of_reach(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]:
@@ -1465,7 +1465,7 @@ Global___VolumeReport: _TypeAlias = VolumeReport  # noqa: Y015
 
 @_typing.final
 class RunningSlot(_message.Message):
-    """A stateful slot's task that may have processes on a node."""
+    """A protected slot's task that may have processes on a node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -332,7 +332,7 @@ def test_docker_returns_to_the_copy_and_the_scale_that_swarmnet_last_had(both):
         (["/srv/data"], ("w3",), True),
         (["/srv/data"], ("w3",), False),
         (["/srv/a", "/srv/b"], ("w3",), False),
-        (["data", "/srv/data"], ("w3",), True),
+        (["data", "/srv/data"], ("w3",), False),
         (["/srv/{{.Task.Slot}}"], ("w3", "w2"), True),
         (["/srv/{{.Task.Slot}}"], ("w3", "w2"), False),
         (["/srv/{{.Task.Slot}}", "data"], ("w3", "w2"), False),

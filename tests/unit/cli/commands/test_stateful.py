@@ -15,6 +15,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.convergence import Convergence
 from swarmnet.core.compat.version import CURRENT, V0_5
+from swarmnet.core.compat.wording import message_crc
 from swarmnet.core.errors import InUse
 from swarmnet.manager.metrics import read_swarm
 
@@ -87,7 +88,8 @@ def add_drained(swarm):
     put(swarm.state, service("db", stateful=True, mounts=MOUNTS))
     edit(swarm.state, types.Node, "node-w1", lambda n: setattr(n, "availability", types.AVAILABILITY_DRAIN))
     add_task(swarm, "w1", state=SHUTDOWN, desired_state=SHUTDOWN)
-    add_task(swarm, "", state=types.TASK_STATE_PENDING, message="waits")
+    reason = {"reason": types.TASK_REASON_VOLUME, "message_crc": message_crc("waits")}
+    add_task(swarm, "", state=types.TASK_STATE_PENDING, message="waits", **reason)
 
 
 def stored(swarm):

@@ -9,7 +9,6 @@ from tests.unit.cli.commands.simulated_swarm import CACHE, DB, JOB, READ, WRITE,
 from tests.unit.fake_swarm import make_host
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_7, V0_8
 
 pytestmark = pytest.mark.slow
 
@@ -146,7 +145,7 @@ def test_renamed_service_waits_until_the_old_one_has_stopped(shared, mount):
 def test_renamed_service_waits_on_the_nodes_own_directory(swarm):
     create(swarm, "db", BIND, "--stateful", on("w1"))
     create(swarm, "pg", BIND, "--stateful", on("w1"))
-    assert "service db writes to /srv/db on node w1" in swarm.status()
+    assert "db.1 writes to /srv/db on node w1" in swarm.status()
     host = linger(swarm, "db")
     swarm.run("service rm db")
     assert swarm.running_on("pg") == []
@@ -279,7 +278,7 @@ def test_node_that_never_returns_from_a_restore_holds_only_slots_that_it_may_run
     shared.run("service update -d --force stayed")
     assert [task.spec.force_update for task in shared.processes("stayed")] == [1]
     assert shared.running_on("stopped") == []
-    assert "the slot may still run on w3" in shared.status()
+    assert "w3 may have newer data or a newer task" in shared.status()
     spec = {"stateful": True, "mounts": [{"type": types.MOUNT_TYPE_BIND, "source": "/new"}]}
     local.commit(shared.state, lambda t: t.put(local.service("new", **spec)), shared.now)
     shared.wait(0)
@@ -538,7 +537,7 @@ def test_renamed_global_service_starts_everywhere_but_beside_the_old_one(swarm):
     create(swarm, "db", BIND, "--stateful")
     create(swarm, "pg", BIND, "--stateful --mode=global")
     assert swarm.running_on("pg") == ["w2", "w3"]
-    assert "service db writes to /srv/db on node w1" in swarm.run("service ps --no-trunc pg")
+    assert "db.1 writes to /srv/db on node w1" in swarm.run("service ps --no-trunc pg")
 
 
 @pytest.mark.parametrize("other", ["--stateful --env=ROLE=cron", JOB])
@@ -584,17 +583,12 @@ def test_renamed_service_does_not_move_onto_the_old_ones_directory(swarm):
     assert swarm.running_on("pg") == ["w3"]
 
 
-@pytest.mark.parametrize(
-    ("version", "mount", "nodes"), [(V0_8, BIND, []), (V0_7, BIND, ["w2"]), (V0_7, NFS, [])]
-)
-def test_unexamined_mount_counts_as_shared_except_an_old_workers_directory(swarm, version, mount, nodes):
+@pytest.mark.parametrize("mount", [BIND, NFS])
+def test_unexamined_mount_counts_as_shared(swarm, mount):
     swarm.hosts["w1"].examine = lambda task: {}
     create(swarm, "db", mount, "--stateful")
-    local.edit(
-        swarm.state, types.Node, "node-w1", lambda n: setattr(n.capabilities, "cluster_version", version)
-    )
     create(swarm, "pg", mount, "--stateful", on("w2"))
-    assert swarm.running_on("pg") == nodes
+    assert swarm.running_on("pg") == []
 
 
 @pytest.mark.parametrize("options", [f"{BIND},readonly", f"{BIND} --mode=global"])

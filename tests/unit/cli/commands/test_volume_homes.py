@@ -161,7 +161,7 @@ def test_warnings_of_one_start_are_one_event(swarm):
     said = swarm.create("app", WRITE, OUT, on("w2"))
     (event,) = (each for each in swarm.state.all(types.Event) if each.action == "volume-warning")
     assert event.reason == (
-        "service app is a second writer of volume data, beside db.1 on node w2. Unless they can share it, "
+        "app.1 is a second writer of volume data, beside db.1 on node w2. Unless they can share it, "
         "mount it readonly or use another volume; "
         "app.1 gets an empty volume out, although there is one on w3. To use that data, constrain the "
         "service to its node"

@@ -1,7 +1,6 @@
 """Where everyday commands send tasks with volumes: the CLI, the real API and loops, and simulated hosts."""
 
 import re
-from pathlib import Path
 
 import pytest
 from tests.unit import local_raft as local
@@ -137,7 +136,7 @@ def test_record_with_a_name_unfit_for_messages_is_ignored(swarm):
 @pytest.mark.parametrize("options", [DB, WRITE])
 def test_placement_creates_no_second_writer(swarm, options):
     swarm.create_on("w3", "db", DB)
-    assert "may get an empty volume" in swarm.create("other", options)
+    assert "depending on its node, other.1 gets an empty volume" in swarm.create("other", options)
     assert swarm.running_on("other") == ["w1"]
 
 
@@ -443,11 +442,15 @@ def test_home_with_a_template_from_release_0_6_is_understood(swarm):
     assert swarm.running_on("db") == ["w3"]
 
 
-def test_patching_recipe_marks_only_single_replicas_that_write_to_a_volume(swarm):
-    page = (Path(__file__).parents[4] / "docs/cluster.md").read_text()
-    (template,) = re.findall(r"unmarked=\$\(swarmnet service inspect --format '(.*?)'", page, re.DOTALL)
+def test_patching_recipe_of_the_previous_release_finds_no_service_to_mark(swarm):
+    """It would end with --stateful=false, which now opts out."""
+    template = (
+        "{{if .Spec.Mode.Replicated}}{{if and (eq .Spec.Mode.Replicated.Replicas 1) "
+        '(not (index .Spec.Labels "swarmnet.stateful"))}}{{range .Spec.TaskTemplate.ContainerSpec.Mounts}}'
+        '{{if and (eq .Type "volume") .Source (not .ReadOnly)}}{{$.Spec.Name}}{{end}}{{end}}{{end}}{{end}}'
+    )
     services = {"files": WRITE, "db": DB, "reader": READ, "web": f"--replicas=4 {WRITE}", "plain": ""}
     for name, options in (services | {"agent": f"--mode=global {WRITE}"}).items():
         swarm.create(name, options)
     marked = swarm.host.swarmnet("service", "inspect", "--format", template, "agent", *services)
-    assert (marked.status, marked.out.split()) == (0, ["files"])
+    assert (marked.status, marked.out.split()) == (0, [])

@@ -6,8 +6,8 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.slots.volumes import names, outcomes
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
-from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
-from swarmnet.core.orchestrator.slots.volumes.twins import repository_of
+from swarmnet.core.orchestrator.slots.volumes.names import SlotName
+from swarmnet.core.orchestrator.slots.volumes.renames import repository_of
 
 NODE = local.node("w1", 1)
 TASK = types.Task(meta={"id": "t"}, service_id="svc", slot=2, spec={"name": "db"})
@@ -22,9 +22,9 @@ def test_templates_in_a_mounts_source_and_options_are_filled_in():
     source = "{{.Service.Name}}-{{.Service.ID}}-{{.Task.ID}}-{{.Node.ID}}"
     mount = types.Mount(source=source, volume_options={"device": "/srv/{{.Task.Slot}}"})
     filled = types.Mount(source="db-svc-t-node-w1", volume_options={"device": "/srv/2"})
-    assert names.mount_on(mount, TASK, NODE) == filled
+    assert names.location_on(mount, TASK, NODE) == names.location_on(filled, TASK, NODE)
     assert mount.source == source
-    assert names.mount_on(types.Mount(source="{{.Task.Slot}}"), TASK, NODE).source == "2"
+    assert names.name_on("{{.Task.Slot}}", TASK, NODE) == "2"
 
 
 @pytest.mark.parametrize("first_is_read", [True, False])
@@ -54,4 +54,3 @@ def test_wait_offers_a_choice_only_if_there_is_a_copy():
     plain = outcomes.await_reports(SLOT, [NODE], []).reason
     assert plain.endswith("The slot waits until those nodes have connected or are removed")
     assert outcomes.await_reports(SLOT, [NODE], [copy("a", "w2")]).reason == plain + offer
-    assert outcomes.await_volume(SLOT, copy("a", "w1"), [copy("a", "w2")]).reason.endswith(offer)

@@ -75,11 +75,13 @@ def test_worker_remembers_32_vanished_volumes_and_idle_mounts_and_stateful_ones_
         ({"stateful": True, "mount": BIND}, OWN, True),
         ({"stateful": True}, SHARED, True),
         ({"stateful": True}, OWN, False),
-        ({"mount": BIND}, OWN, False),
+        ({"mount": BIND, "replicas": 1}, OWN, True),
+        ({"mount": BIND, "replicas": 2}, OWN, False),
+        ({"mount": BIND, "replicas": 1, "stateful": False}, OWN, False),
         ({"stateful": True, "mount": BIND, "mode": types.SERVICE_MODE_REPLICATED_JOB}, OWN, False),
     ],
 )
-def test_only_a_stateful_writer_of_more_than_plain_volumes_is_reported(spec, storage, is_reported):
+def test_only_a_protected_writer_of_more_than_plain_volumes_is_reported(spec, storage, is_reported):
     locations = [location_of(spec.get("mount", DATA))]
     expected = types.RunningSlot(task_id="t", service_id="db", slot=2, locations=locations)
     found = records.running_slot(task("db", 2, **spec), types.VolumeReport(copies=[record(storage=storage)]))

@@ -175,5 +175,5 @@ def test_drain_names_the_volume_of_a_slot_that_waits_for_the_node():
     world.set_fault("w1", "its disk is full")
     world.hosts["w1"].end(world.tasks("app")[0].meta.id, types.TASK_STATE_FAILED)
     world.settle()
-    warnings = [drain_warnings(Transaction(world.state), world.node(name)) for name in world.hosts]
+    warnings = [list(drain_warnings(Transaction(world.state), world.node(name))) for name in world.hosts]
     assert warnings == [["the volumes of these tasks stay behind on w1: app.1 (volume data)"], []]

@@ -45,6 +45,7 @@ def database(id_, **fields):
 )
 def test_which_tasks_delay_a_start(old, desired, start_first, waits):
     new = database(NEW).task
+    new.spec.replicas = 2
     if start_first:
         new.spec.update.order = types.UPDATE_ORDER_START_FIRST
     occupants = Occupants({OLD: old}, {OLD: types.Task(desired_state=desired)} if desired else {})

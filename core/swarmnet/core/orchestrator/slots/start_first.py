@@ -14,9 +14,9 @@ from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.tasks import is_wanted
 
 
-def starts_first(task: types.Task) -> bool:
-    """Report whether the task's update or rollback order is start-first."""
-    return types.UPDATE_ORDER_START_FIRST in (task.spec.update.order, task.spec.rollback.order)
+def starts_first(spec: types.ServiceSpec) -> bool:
+    """Report whether the update or rollback order is start-first."""
+    return types.UPDATE_ORDER_START_FIRST in (spec.update.order, spec.rollback.order)
 
 
 class Predecessors:

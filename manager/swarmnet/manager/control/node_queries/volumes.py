@@ -10,7 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.volumes_pb2 import Volume, VolumesQuestion
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies
-from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
+from swarmnet.core.orchestrator.slots.volumes.names import SlotName
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.control.context import HandlerGroup
 from swarmnet.manager.control.node_queries.uses import uses_on

@@ -1,19 +1,37 @@
-"""The copies of each volume, as the workers' records and the slots' homes together describe them."""
+"""One record for the data behind each writable mount on each node, from the reports and the tasks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import cached_property
 from typing import NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import local_volumes
+from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots.nodes import has_left, is_rejoined_as
-from swarmnet.core.orchestrator.slots.volumes.homes import Homes, SlotName
-from swarmnet.core.orchestrator.slots.volumes.names import depends_on_node, name_on, slot_task, volumes_on
+from swarmnet.core.orchestrator.slots.volumes import names
+from swarmnet.core.orchestrator.slots.volumes.homes import Homes
+from swarmnet.core.orchestrator.slots.volumes.names import SlotName
 from swarmnet.core.orchestrator.slots.volumes.protection import is_stateful
+from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.store.state import Transaction
+
+
+class State(Enum):
+    """What a task would find in a copy."""
+
+    USABLE = auto()
+    GONE = auto()
+    """Its data has vanished. The node's other executor may still have a volume of that name."""
+    REFILLED = auto()
+    """It was gone, and has only newer files, maybe not all yet."""
+    UNMOUNTABLE = auto()
+    """It belongs to an executor that would not run the task."""
 
 
 class Writer(NamedTuple):
@@ -28,19 +46,28 @@ class Writer(NamedTuple):
 
 @dataclass(slots=True)
 class Copy:
-    """A volume that is one node's own. It has no record until its worker reports it."""
+    """A node's own volume, by its name, or another mount's data, by its location."""
 
     name: str
     node: types.Node
-    records: Sequence[types.VolumeCopy]
-    left_by: set[SlotName]
-    missing: Sequence[types.VolumeCopy]
+    records: Sequence[types.VolumeCopy] = ()
+    left_by: set[SlotName] = field(default_factory=set)
+    missing: Sequence[types.VolumeCopy] = ()
     """The records that it had before it vanished."""
     writers: dict[SlotName, Writer] = field(default_factory=dict)
+    removed_writers: list[bool] = field(default_factory=list)
+    """For each removed service's task that may still write, whether more than its worker's word says so."""
     former_node_ids: set[str] = field(default_factory=set)
     """The ids that its host had before it left the swarm and joined again."""
     is_out_of_reach: bool = False
     """True in a Docker engine that runs none of the node's tasks."""
+
+    def state_for(self, spec: types.ServiceSpec) -> State:
+        if self.missing and not self.recorded:
+            return State.GONE
+        if not self.is_mountable_by(spec):
+            return State.UNMOUNTABLE
+        return State.REFILLED if any(record.refilled for record in self.records) else State.USABLE
 
     @property
     def recorded(self) -> dict[SlotName, bool]:
@@ -63,38 +90,18 @@ class Copy:
         return bool(self.left_by) and not self.users
 
     @property
-    def is_gone(self) -> bool:
-        """True if its data has vanished. The node's other executor may still have a volume of that name."""
-        return bool(self.missing) and not self.recorded
-
-    @property
     def is_foreign(self) -> bool:
         """True if another program created it, and no slot has written to it or is about to."""
         return bool(self.records) and all(record.foreign for record in self.records) and not self.writers
 
     @property
-    def is_refilled(self) -> bool:
-        return any(record.refilled for record in self.records)
-
-    @property
-    def is_active(self) -> bool:
-        return any(writer.is_active for writer in self.writers.values())
-
-    @property
-    def is_certain(self) -> bool:
-        return all(writer.is_certain for writer in self.writers.values())
-
-    @property
-    def first_slot(self) -> int:
-        return min(user.slot for user in self.users or self.writers)
+    def active_writers(self) -> dict[SlotName, Writer]:
+        return {slot: writer for slot, writer in self.writers.items() if writer.is_active}
 
     def has_stateful_user(self, *, other_than: SlotName) -> bool:
         return any(is_stateful and user != other_than for user, is_stateful in self.users.items())
 
-    def ran_at_recovery(self, slot: SlotName) -> bool:
-        return slot in self.recorded and self.name in self.node.recovered_in_use
-
-    def is_visible_to(self, spec: types.ServiceSpec) -> bool:
+    def is_mountable_by(self, spec: types.ServiceSpec) -> bool:
         """Report whether a task would run on the executor that has the data."""
         own = [each for each in self.records if any(u.service == spec.name for u in each.users)]
         stateful = [each for each in self.records if any(u.stateful for u in each.users)]
@@ -104,8 +111,7 @@ class Copy:
 
     def container_beside(self, spec: types.ServiceSpec) -> str:
         """Return a container that is no task, and that writes to the volume which a task would get."""
-        containers = (record.container for record in self.records if self._runs_container(spec))
-        return next(filter(None, containers), "")
+        return next((e.container for e in self.records if e.container and self._runs_container(spec)), "")
 
     def _runs_container(self, spec: types.ServiceSpec) -> bool:
         offered = self.node.capabilities
@@ -117,73 +123,61 @@ class Copies:
     """The copies as one transaction sees them, including the tasks that it has placed."""
 
     def __init__(self, transaction: Transaction) -> None:
-        self._transaction = transaction
-        self._homes = transaction.get_index(Homes)
+        self._transaction, self._homes = transaction, transaction.get_index(Homes)
         self._copies: dict[str, dict[str, Copy]] = {}
         self._placed: dict[str, list[types.Task]] = {}
-        self._placed_of: dict[str, list[types.Task]] = {}
+
+    @cached_property
+    def workers(self) -> list[types.Node]:
+        """The nodes that may have data."""
+        return [node for node in self._transaction.scan(types.Node) if not has_left(node)]
 
     def named(self, name: str) -> Mapping[str, Copy]:
-        """Return the copies of a volume, by node id."""
+        """Return the copies of a volume's name or a location, by node id."""
         if name not in self._copies:
-            self._read(name)
+            self._copies[name] = {}
+            (self._read_location if name.startswith(names.LOCATION) else self._read_volume)(name)
         for task in self._placed.pop(name, ()):
             self._add(name, task.node_id, task)
         return self._copies[name]
 
     def of_source(self, source: str, task: types.Task) -> list[Copy]:
-        """Return the copies that a task could find for one of its mounts."""
-        if not depends_on_node(source):
-            return list(self.named(name_on(source, task, types.Node())).values())
+        """Return the copies that a task could find for one of its volumes."""
+        if not names.depends_on_node(source):
+            return list(self.named(names.name_on(source, task, types.Node())).values())
         nodes = self._transaction.scan(types.Node)
-        return list(filter(None, (self.named(name_on(source, task, e)).get(e.meta.id) for e in nodes)))
-
-    def out_of_reach(self, source: str, task: types.Task, node_ids: Iterable[str] | None) -> Iterator[Copy]:
-        """Yield the copies for a mount in engines that run no tasks: on these nodes, or with None on any."""
-        reported = self._homes.reports.out_of_reach
-        if node_ids is None:
-            anywhere = reported.of(name_on(source, task, types.Node()))
-            node_ids = self._transaction.ids(types.Node) if depends_on_node(source) else anywhere
-        for node in filter(None, (self._transaction.peek(types.Node, id_) for id_ in node_ids)):
-            name = name_on(source, task, node)
-            if (records := reported.on(name, node.meta.id)) and not has_left(node):
-                yield Copy(name, node, records, set(), (), is_out_of_reach=True)
-
-    def foreign(self, name: str) -> list[Copy]:
-        copies = filter(None, map(self.named(name).get, self._homes.reports.foreign.of(name)))
-        return [copy for copy in copies if copy.is_foreign]
+        return list(filter(None, (self.named(names.name_on(source, task, e)).get(e.meta.id) for e in nodes)))
 
     def of(self, task: types.Task) -> list[Copy]:
         """Return the copies of all local volumes of a task."""
         return [each for source in local_volumes(task.spec) for each in self.of_source(source, task)]
 
     def on(self, task: types.Task, node: types.Node, *, written: bool = False) -> Iterator[Copy]:
-        """Yield the existing copies that a task would mount on a node, or only those that it would write."""
-        for name, writes in volumes_on(task, node).items():
+        """Yield the existing volumes that a task would mount on a node, or only those that it would write."""
+        for name, writes in names.volumes_on(task, node).items():
             if (writes or not written) and (copy := self.named(name).get(node.meta.id)) is not None:
                 yield copy
 
+    def out_of_reach(self, source: str, task: types.Task, nodes: Iterable[types.Node]) -> Iterator[Copy]:
+        """Yield a volume's copies in engines that run no tasks."""
+        for node in nodes:
+            name = names.name_on(source, task, node)
+            if records := self._homes.reports.out_of_reach.on(name, node.meta.id):
+                yield Copy(name, node, records, is_out_of_reach=True)
+
     def add_placed(self, task: types.Task, node: types.Node) -> None:
-        self._placed_of.setdefault(task.service_id, []).append(task)
-        for name in volumes_on(task, node):
+        for name in *names.volumes_on(task, node), *names.locations_on(task, node):
             self._placed.setdefault(name, []).append(task)
 
-    def placed_of(self, service_id: str) -> Sequence[types.Task]:
-        """Return a service's tasks with mounts that got their node in this transaction."""
-        return self._placed_of.get(service_id, ())
-
-    def _read(self, name: str) -> None:
-        self._copies[name] = copies = dict[str, Copy]()
+    def _read_volume(self, name: str) -> None:
+        copies = self._copies[name]
         for node_id in self._homes.reports.copies.of(name):
             self._copy(name, node_id)
-        for task in filter(None, (self._transaction.peek(types.Task, e) for e in self._homes.mounting(name))):
+        for task in self._tasks(self._homes.mounting.of(name)):
             self._add(name, task.node_id, task)
         for service, slot, home in self._homes.residents(name):
-            is_active = slot <= service.spec.replicas
-            writer = Writer(
-                service, self._is_stateful(service, slot), is_active, self._homes.is_certain(home)
-            )
-            self._add(name, home.node_id, slot_task(service, slot), writer)
+            is_active, is_certain = slot <= service.spec.replicas, self._homes.is_certain(home)
+            self._add(name, home.node_id, names.slot_task(service, slot), is_active, is_certain)
         for old in [each for each in copies.values() if has_left(each.node)]:
             if (new := next((each for each in copies.values() if _is_same(old, each)), None)) is not None:
                 new.writers = old.writers | new.writers
@@ -191,25 +185,68 @@ class Copies:
                 new.former_node_ids |= {old.node.meta.id, *old.former_node_ids}
                 del copies[old.node.meta.id]
 
-    def _is_stateful(self, service: types.Service, slot: int) -> bool:
-        """Report whether a slot is stateful. A single replica's former siblings are not."""
-        return service.spec.stateful or (slot == 1 and is_stateful(self._transaction, service))
+    def _read_location(self, location: str) -> None:
+        for node_id in self._homes.reports.mounts.of(location):
+            self._copy(location, node_id)
+        for task in self._tasks(self._homes.writing.of(location)):
+            if self._is_removed(task.service_id):
+                if is_on_node(task) and (copy := self._copy(location, task.node_id)):
+                    copy.removed_writers.append(True)
+            elif is_on_node(task) or self._is_restarting(task):
+                self._add(location, task.node_id, task)
+        for node in self.workers:
+            for running in self.unlisted(node):
+                is_writer = location.removeprefix(names.LOCATION) in running.locations
+                if (
+                    is_writer
+                    and self._is_removed(running.service_id)
+                    and (copy := self._copy(location, node.meta.id))
+                ):
+                    copy.removed_writers.append(
+                        any(e.task_id == running.task_id for e in node.recovered_running)
+                    )
+
+    def unlisted(self, node: types.Node) -> Iterator[types.RunningSlot]:
+        """Yield what a worker says that it runs, unless a stored task shows when that has stopped."""
+        for running in node.capabilities.volumes.running:
+            stored = self._transaction.peek(types.Task, running.task_id)
+            if stored is None or not was_assigned(stored) or stored.state == types.TASK_STATE_ORPHANED:
+                yield running
+
+    def _is_restarting(self, ended: types.Task) -> bool:
+        in_slot = self._transaction.get_index(Placement).in_slot(ended)
+        return any(map(is_wanted, in_slot)) and ended is next(filter(was_assigned, reversed(in_slot)), None)
+
+    def _is_removed(self, service_id: str) -> bool:
+        return self._transaction.peek(types.Service, service_id) is None
+
+    def _tasks(self, ids: Iterable[str]) -> Iterator[types.Task]:
+        return filter(None, (self._transaction.peek(types.Task, id_) for id_ in ids))
 
     def _copy(self, name: str, node_id: str) -> Copy | None:
         copies, reports = self._copies[name], self._homes.reports
         node = None if node_id in copies else self._transaction.peek(types.Node, node_id)
-        if node is not None and reports.holds_slots(name, node_id):
+        if node is not None and name.startswith(names.LOCATION):
+            copies[node_id] = Copy(name, node, reports.mounts.on(name, node_id))
+        elif node is not None and reports.holds_slots(name, node_id):
             records, missing = reports.copies.on(name, node_id), reports.missing.on(name, node_id)
             copies[node_id] = Copy(name, node, records, self._homes.left_by(name, node_id), missing)
         return copies.get(node_id)
 
-    def _add(self, name: str, node_id: str, task: types.Task, writer: Writer | None = None) -> None:
-        """Add a task's use of a copy, or with `writer` a home's."""
+    def _add(
+        self, name: str, node_id: str, task: types.Task, is_active: bool = True, is_certain: bool = True
+    ) -> None:
         copy, service = self._copy(name, node_id), self._transaction.peek(types.Service, task.service_id)
-        if copy and service and not is_job(task.spec) and volumes_on(task, copy.node).get(name):
+        if (
+            copy
+            and service
+            and not is_job(task.spec)
+            and names.volumes_on(task, copy.node).get(name, name.startswith(names.LOCATION))
+        ):
             slot = SlotName(service.spec.name, task.slot)
-            writer = writer or Writer(service, self._is_stateful(service, task.slot))
-            copy.writers[slot] = writer._replace(is_active=True) if slot in copy.writers else writer
+            # A single replica's former siblings are not stateful.
+            stateful = service.spec.stateful or (task.slot == 1 and is_stateful(self._transaction, service))
+            copy.writers[slot] = Writer(service, stateful, is_active or slot in copy.writers, is_certain)
 
 
 def _is_same(old: Copy, new: Copy) -> bool:

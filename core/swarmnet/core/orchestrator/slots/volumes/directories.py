@@ -8,9 +8,11 @@ from typing import NamedTuple
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.slots.volumes.names import mount_on, slot_task
+from swarmnet.core.orchestrator.constraints import allowed
+from swarmnet.core.orchestrator.slots.volumes.names import location_on, slot_task
+from swarmnet.core.orchestrator.slots.volumes.renames import is_of_stack, is_renamed
 from swarmnet.core.orchestrator.slots.volumes.reports import Reports
-from swarmnet.core.orchestrator.storage import holds_slot, location_of, may_be_shared, writable_mounts
+from swarmnet.core.orchestrator.storage import holds_slot, may_be_shared, writable_mounts
 from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_wanted
 
@@ -24,6 +26,7 @@ class DirectoryHome:
     task_id: str = ""
     left: set[str] = field(default_factory=set)
     """The nodes that an operator has moved the slot away from, so that their files are out of date."""
+    recovered: bool = False
     empty: set[str] = field(default_factory=set)
     """The nodes that have rejected the slot since it last ran, because they lack its files."""
 
@@ -36,82 +39,92 @@ class Directory(NamedTuple):
     has_files: bool
 
 
+@dataclass
 class Directories:
     """The homes by service id. Unlike a volume's, one moves only once a task has started on the new node."""
 
-    def __init__(self, reports: Reports, nodes: Mapping[str, types.Node]) -> None:
-        self._reports, self._nodes = reports, nodes
-        self._homes: dict[str, DirectoryHome] = {}
+    reports: Reports
+    nodes: Mapping[str, types.Node]
+    services: Mapping[str, types.Service]
+    service_ids: Mapping[str, str]
+    homes: dict[str, DirectoryHome] = field(default_factory=dict)
 
     def home(self, task: types.Task) -> DirectoryHome:
-        return (task.slot == 1 and self._homes.get(task.service_id)) or DirectoryHome()
+        return (task.slot == 1 and self.homes.get(task.service_id)) or DirectoryHome()
 
     def own(self, task: types.Task) -> list[Directory]:
-        """Return a slot's directories: those at its home, or else those of a removed service of its name."""
+        """Return a slot's directories: those at its home, or else those of its earlier services and names."""
         home, found = self.home(task), list[Directory]()
+        home_id = next(self._nodes_at_recovery(task), home.node_id) if home.recovered else home.node_id
         for mount in _binds(task):
-            for node_id in [home.node_id] if mount.source in home.sources else self._recorded(mount, task):
+            for node_id in [home_id] if mount.source in home.sources else self._inherited(mount, task):
                 record = self._record(mount, task, node_id)
                 if holds_slot(record.storage) and record.content != types.CONTENT_SINGLE_FILE:
                     found.append(Directory(mount.source, node_id, record.content == types.CONTENT_FILES))
         return found
 
-    def may_write_data(self, task: types.Task) -> bool:
+    def may_share_data(self, task: types.Task) -> bool:
         """Report whether a writable mount may be shared. Until it is examined, any of them may."""
         records = (self._record(e, task, self.home(task).node_id) for e in writable_mounts(task.spec))
         return any(may_be_shared(record.storage) or not record.storage for record in records)
 
     def _record(self, mount: types.Mount, task: types.Task, node_id: str) -> types.VolumeCopy:
-        node = self._nodes.get(node_id, types.Node())
-        records = self._reports.mounts.on(location_of(mount_on(mount, task, node)), node_id)
-        return records[0] if records else types.VolumeCopy()
+        location = location_on(mount, task, self.nodes.get(node_id, types.Node()))
+        return next(iter(self.reports.mounts.on(location, node_id)), types.VolumeCopy())
 
-    def _recorded(self, mount: types.Mount, task: types.Task) -> Iterator[str]:
-        for node_id, records in self._reports.mounts.of(location_of(mount)).items():
-            if any((user.service, user.slot) == (task.spec.name, task.slot) for user in records[0].users):
-                yield node_id
+    def _nodes_at_recovery(self, task: types.Task) -> Iterator[str]:
+        found = ((id_, each) for id_, node in self.nodes.items() for each in node.recovered_running)
+        return (id_ for id_, each in found if (each.service_id, each.slot) == (task.service_id, task.slot))
+
+    def _inherited(self, mount: types.Mount, task: types.Task) -> Iterator[str]:
+        service = self.services.get(task.service_id) or types.Service(spec=task.spec)
+        for node_id, records in self.reports.mounts.of(location_on(mount, task, types.Node())).items():
+            for name in (user.service for user in records[0].users if user.slot == task.slot):
+                other = self.services.get(self.service_ids.get(name, ""))
+                is_former = is_renamed(service, other) if other else is_of_stack(task.spec, name)
+                is_own = name == task.spec.name or (is_former and not self.home(task).node_id)
+                if is_own and allowed(task.spec.constraints, self.nodes[node_id]):
+                    yield node_id
 
     def follow_task(self, old: types.Task | None, new: types.Task) -> None:
-        if new.slot != 1 or not (sources := tuple(mount.source for mount in _binds(new))):
+        if new.slot != 1 or not (old is None or is_wanted(new)) or not (binds := _binds(new)):
             return
-        home = self._homes.setdefault(new.service_id, DirectoryHome())
-        if _has_started(new) and (old is None or (is_wanted(new) and not _has_started(old))):
-            left = home.left | {home.node_id} if new.chosen_node_id else home.left
-            self._homes[new.service_id] = DirectoryHome(
-                new.node_id, sources, new.meta.id, left - {"", new.node_id}
-            )
+        home, sources = self.homes.setdefault(new.service_id, DirectoryHome()), tuple(e.source for e in binds)
+        if _has_started(new) and not (old and _has_started(old)):
+            left = (home.left | {home.node_id} if new.chosen_node_id else home.left) - {"", new.node_id}
+            self.homes[new.service_id] = DirectoryHome(new.node_id, sources, new.meta.id, left)
         elif new.state == types.TASK_STATE_REJECTED and reason_of(new) == types.TASK_REASON_VOLUME:
-            home.empty.update([new.node_id] if is_wanted(new) or old is None else [])
+            home.empty.add(new.node_id)
 
     def follow_service(self, old: types.Service, new: types.Service | None) -> None:
         if new is None:
-            self._homes.pop(old.meta.id, None)
-        elif (home := self._homes.get(old.meta.id)) and old.spec != new.spec:
+            self.homes.pop(old.meta.id, None)
+        elif (home := self.homes.get(old.meta.id)) and old.spec != new.spec:
             home.empty.clear()  # the operator may have copied the files meanwhile
 
-    def remove_node(self, node_id: str, services: Mapping[str, types.Service]) -> None:
+    def remove_node(self, node_id: str) -> None:
         """Keep only the directories with files, before the report that tells them apart is lost."""
-        for service_id, home in self._homes.items():
-            home.left.discard(node_id)
+        for service_id, home in self.homes.items():
             if home.node_id == node_id:
-                own = self.own(slot_task(services[service_id], 1))
-                home.sources = tuple(e.source for e in own if e.has_files and e.node_id == node_id)
+                own = self.own(slot_task(self.services[service_id], 1))
+                home.sources = tuple(e.source for e in own if e.has_files and e.source in home.sources)
 
     def freeze(self) -> Iterator[store.SlotHome]:
-        for service_id, home in self._homes.items():
-            saved = store.SlotHome(service_id=service_id, node_id=home.node_id, task_id=home.task_id)
-            saved.volumes.extend(home.sources)
-            saved.left_node_ids.extend(sorted(home.left))
+        for id_, home in self.homes.items():
+            saved = store.SlotHome(service_id=id_, node_id=home.node_id, task_id=home.task_id)
+            saved.volumes[:], saved.left_node_ids[:], saved.recovered = (
+                home.sources,
+                sorted(home.left),
+                home.recovered,
+            )
             yield saved
 
     def restore(self, saved: Iterable[store.SlotHome]) -> None:
         """Correct what the stored tasks imply. A snapshot of 0.8.0 has nothing else."""
-        for each in saved:
-            empty = self._homes.get(each.service_id, DirectoryHome()).empty
-            home = DirectoryHome(
-                each.node_id, tuple(each.volumes), each.task_id, set(each.left_node_ids), empty
-            )
-            self._homes[each.service_id] = home
+        for each in (each for each in saved if each.service_id in self.services):
+            home = self.homes.setdefault(each.service_id, DirectoryHome())
+            home.node_id, home.sources, home.task_id = each.node_id, tuple(each.volumes), each.task_id
+            home.left, home.recovered = set(each.left_node_ids), each.recovered
 
 
 def _binds(task: types.Task) -> list[types.Mount]:

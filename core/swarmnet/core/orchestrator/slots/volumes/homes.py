@@ -14,9 +14,16 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.mounts import is_single_writer, local_mounts, local_volumes
 from swarmnet.core.orchestrator.placement import is_on_node, needs_room
+from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots.nodes import is_lost, is_rejoined_as
 from swarmnet.core.orchestrator.slots.volumes.directories import Directories
-from swarmnet.core.orchestrator.slots.volumes.names import name_on, slot_task, volumes_on
+from swarmnet.core.orchestrator.slots.volumes.names import (
+    SlotName,
+    locations_on,
+    name_on,
+    slot_task,
+    volumes_on,
+)
 from swarmnet.core.orchestrator.slots.volumes.reports import Reports
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_wanted
 from swarmnet.core.store.objects import copy_of
@@ -30,16 +37,6 @@ class Home(NamedTuple):
     task_id: str
     recovered: bool = False
     """It dates from a state that the swarm was recovered from, so the slot may have moved since."""
-
-
-class SlotName(NamedTuple):
-    """A slot by the name of its service, which is the same after the service is created again."""
-
-    service: str
-    slot: int
-
-    def __str__(self) -> str:
-        return f"{self.service}.{self.slot}" if self.slot else self.service
 
 
 _Left: TypeAlias = dict[str, dict[str, set[SlotName]]]
@@ -56,28 +53,48 @@ def _occupies(task: types.Task) -> bool:
     return is_on_node(task) or (not task.slot and is_wanted(task) and not is_job(task.spec))
 
 
+class _Users:
+    """The ids of tasks by the names that they use."""
+
+    def __init__(self) -> None:
+        self._ids: dict[str, dict[str, None]] = {}
+        self.names: dict[str, Collection[str]] = {}
+
+    def of(self, name: str) -> Collection[str]:
+        return self._ids.get(name, ())
+
+    def add(self, task_id: str, names: Collection[str]) -> None:
+        self.names[task_id] = tuple(names)
+        for name in names:
+            self._ids.setdefault(name, {})[task_id] = None
+
+    def remove(self, task_id: str) -> None:
+        for name in self.names.pop(task_id, ()):
+            del self._ids[name][task_id]
+            if not self._ids[name]:
+                del self._ids[name]
+
+
 class Homes:
     """The slots' homes, updated while a command is applied."""
 
     def __init__(self) -> None:
         self.reports = Reports()
         self._nodes: dict[str, types.Node] = {}
-        self.directories = Directories(self.reports, self._nodes)
         self._services: dict[str, types.Service] = {}
         self._service_ids: dict[str, str] = {}
+        self.directories = Directories(self.reports, self._nodes, self._services, self._service_ids)
         self._homes: dict[str, dict[int, tuple[Home, ...]]] = {}
         """By service and slot: the home, then the previous one, in case the node rejects the task."""
         self._residents: dict[str, dict[tuple[str, int], Home]] = {}
         """The current homes by volume name, then by service id and slot."""
-        self._mounting: dict[str, dict[str, None]] = {}
-        """The ids of the tasks that use a volume now, by its name."""
-        self._alive: dict[str, tuple[str, ...]] = {}
-        """The volumes of those tasks, by task id."""
+        self.mounting, self.writing = _Users(), _Users()
+        """The tasks that use a volume now, and the stored ones that were assigned a writable location."""
         self._left: _Left = {}
         """The slots that moved away from a copy, by node id and volume name."""
         self._left_before: _Left = {}
         """The same from a recovered state. It counts only while a slot is known to use another copy."""
-        self._heirs: set[str] = set()
+        self._on_trial: set[str] = set()
         """The ids of the tasks of start-first updates, which move the home only once they run."""
         self._ended: dict[str, types.Task] = {}
         """The ended tasks that used local volumes and needed room on their node."""
@@ -126,10 +143,6 @@ class Homes:
         for (service_id, slot), home in self._residents.get(name, {}).items():
             yield self._services[service_id], slot, home
 
-    def mounting(self, name: str) -> Collection[str]:
-        """Return the ids of the tasks that use a volume of this name now."""
-        return self._mounting.get(name, ())
-
     def is_certain(self, home: Home) -> bool:
         """Report whether a slot cannot have moved on from its home without the managers' knowledge."""
         return not home.recovered or any(e in home.volumes for e in self._node(home.node_id).recovered_in_use)
@@ -174,19 +187,17 @@ class Homes:
                 self.directories.follow_task(old, new)
                 if _uses_home(new):
                     self._follow(old, new)
-            if _occupies(new) and new.meta.id not in self._alive:
-                self._alive[new.meta.id] = names = tuple(volumes_on(new, self._node(new.node_id)))
-                for name in names:
-                    self._mounting.setdefault(name, {})[new.meta.id] = None
-        if old is not None and old.meta.id in self._alive and (new is None or not _occupies(new)):
-            self._heirs.discard(old.meta.id)
-            for name in self._alive.pop(old.meta.id):
-                del self._mounting[name][old.meta.id]
-                if not self._mounting[name]:
-                    del self._mounting[name]
+            if _occupies(new) and new.meta.id not in self.mounting.names:
+                self.mounting.add(new.meta.id, volumes_on(new, self._node(new.node_id)))
+            if was_assigned(new) and new.meta.id not in self.writing.names:
+                self.writing.add(new.meta.id, locations_on(new, self._node(new.node_id)))
+        if old is not None and old.meta.id in self.mounting.names and (new is None or not _occupies(new)):
+            self._on_trial.discard(old.meta.id)
+            self.mounting.remove(old.meta.id)
         if old is not None and new is None:
+            self.writing.remove(old.meta.id)
             self._ended.pop(old.meta.id, None)
-            self._heirs.discard(old.meta.id)
+            self._on_trial.discard(old.meta.id)
 
     def _follow(self, old: types.Task | None, new: types.Task) -> None:
         id_, known, has_run = new.meta.id, self._known(new), new.HasField("started_at")
@@ -196,10 +207,10 @@ class Homes:
         if new.state == types.TASK_STATE_REJECTED and not has_run:
             if self._is_last(new) and (len(known) == 1 or known[1].node_id != new.node_id):
                 self._move(new, known[1:])
-        elif is_new and known and known[0].task_id in self._alive and not (new.stand_in or has_run):
-            self._heirs.add(id_)
-        elif is_new or (has_run and id_ in self._heirs):
-            self._heirs.discard(id_)
+        elif is_new and known and known[0].task_id in self.mounting.names and not (new.stand_in or has_run):
+            self._on_trial.add(id_)
+        elif is_new or (has_run and id_ in self._on_trial):
+            self._on_trial.discard(id_)
             volumes = tuple(volumes_on(new, self._node(new.node_id)))
             self._move(new, (Home(new.node_id, volumes, id_), *known[:1]))
         if is_ended(new) and needs_room(new.spec) and self._is_last(new):
@@ -276,7 +287,7 @@ class Homes:
             self._save_left({each.name for each in before.capabilities.volumes.copies})
         if new is None:
             self._release_shared(id_, before.capabilities.volumes)
-            self.directories.remove_node(id_, self._services)
+            self.directories.remove_node(id_)
         removed = self.reports.replace(id_, before.capabilities.volumes, after.capabilities.volumes)
         if new is None:
             for name, users in self._left.get(id_, {}).items():
@@ -300,7 +311,12 @@ class Homes:
             # Only `volume rm` gives up a stateful slot's data.
             is_protected = service.spec.stateful or is_single_writer(service.spec)
             is_missed = is_protected and self.reports.missing.on(name, node_id)
-            if home.node_id == node_id and is_idle and not is_missed and home.task_id not in self._alive:
+            if (
+                home.node_id == node_id
+                and is_idle
+                and not is_missed
+                and home.task_id not in self.mounting.names
+            ):
                 self._release(service, slot, home, name)
 
     def _release_shared(self, node_id: str, report: types.VolumeReport) -> None:
@@ -319,6 +335,8 @@ class Homes:
         for node_id, copies in self._left.items():
             self._left_before.setdefault(node_id, {}).update(copies)
         self._left.clear()
+        for home in self.directories.homes.values():
+            home.recovered = True
         for service_id, slots in self._homes.items():
             for slot, homes in list(slots.items()):
                 self._set(service_id, slot, tuple(each._replace(recovered=True) for each in homes))
@@ -336,7 +354,7 @@ class Homes:
     def restore(self, encoded: bytes) -> None:
         saved = store.SlotHomes.FromString(encoded)
         self._homes, self._residents = {}, {}
-        self.directories.restore(e for e in saved.directories if e.service_id in self._services)
+        self.directories.restore(saved.directories)
         for each in (each for each in saved.homes if each.service_id in self._services):
             task = slot_task(self._services[each.service_id], each.slot)
             names = (

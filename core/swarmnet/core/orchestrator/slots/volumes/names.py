@@ -1,15 +1,30 @@
-"""The names of a task's local volumes, which can depend on its slot and its node."""
+"""The names and locations of a task's mounts, which can depend on its slot and its node."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from copy import deepcopy
+from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.mounts import local_mounts
 from swarmnet.core.orchestrator.storage import location_of, writable_mounts
 from swarmnet.core.orchestrator.templates import OPENING, expand, task_context
+
+LOCATION: Final = "@"
+"""The prefix that tells a location from a volume's name."""
+
+
+class SlotName(NamedTuple):
+    """A slot by the name of its service, which is the same after the service is created again."""
+
+    service: str
+    slot: int
+
+    def __str__(self) -> str:
+        return f"{self.service}.{self.slot}" if self.slot else self.service
 
 
 def slot_task(service: types.Service, slot: int) -> types.Task:
@@ -36,21 +51,24 @@ def volumes_on(task: types.Task, node: types.Node) -> dict[str, bool]:
     return {name_on(each.source, task, node): not each.read_only for each in mounts}
 
 
-def mount_on(mount: types.Mount, task: types.Task, node: types.Node) -> types.Mount:
-    """Return a mount with the source and options that it would have for the task on the node."""
-    if not any(OPENING in text for text in (mount.source, *mount.volume_options.values())):
-        return mount
-    filled = deepcopy(mount)
-    filled.source = name_on(mount.source, task, node)
-    filled.volume_options.update(
-        {key: name_on(text, task, node) for key, text in mount.volume_options.items()}
-    )
-    return filled
+def location_on(mount: types.Mount, task: types.Task, node: types.Node) -> str:
+    """Return a mount's location, with the source and options that it would have for the task on the node."""
+    if any(OPENING in text for text in (mount.source, *mount.volume_options.values())):
+        mount = deepcopy(mount)
+        mount.source = name_on(mount.source, task, node)
+        mount.volume_options.update(
+            {k: name_on(text, task, node) for k, text in mount.volume_options.items()}
+        )
+    return LOCATION + location_of(mount)
 
 
 def locations_on(task: types.Task, node: types.Node) -> dict[str, types.Mount]:
     """Return the mounts that the task would write to on the node, by their location there."""
-    return {location_of(mount_on(mount, task, node)): mount for mount in writable_mounts(task.spec)}
+    return {location_on(mount, task, node): mount for mount in writable_mounts(task.spec)}
+
+
+def is_written_by(spec: types.ServiceSpec, records: Iterable[types.VolumeCopy]) -> bool:
+    return any(user.service == spec.name for record in records for user in record.users)
 
 
 def depends_on_node(source: str) -> bool:

@@ -41,7 +41,7 @@ def protection_by_storage(homes: Homes, task: types.Task) -> Protection:
         return Protection.STATEFUL
     if homes.directories.own(task):
         return Protection.STAYS
-    return Protection.ONE_WRITER if homes.directories.may_write_data(task) else Protection.NONE
+    return Protection.ONE_WRITER if homes.directories.may_share_data(task) else Protection.NONE
 
 
 def service_of(view: State | Transaction, task: types.Task) -> types.Service:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.mounts import is_local_volume
+from swarmnet.core.orchestrator.mounts import is_local_volume, is_single_writer
 from swarmnet.core.orchestrator.storage import (
     Kind,
     Storage,
@@ -160,8 +160,8 @@ def _last_users(
 
 
 def running_slot(task: types.Task, records: types.VolumeReport) -> types.RunningSlot | None:
-    """Describe a stateful task that writes to more than plain volumes. The records of those say enough."""
-    if not task.spec.stateful or is_job(task.spec):
+    """Describe a protected task that writes to more than plain volumes. The records of those say enough."""
+    if not (task.spec.stateful or is_single_writer(task.spec)) or is_job(task.spec):
         return None
     shared = {each.name for each in records.copies if not holds_slot(each.storage)}
     mounts = (

@@ -9,6 +9,7 @@ from itertools import chain
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import check_name
+from swarmnet.core.orchestrator.slots.volumes.names import LOCATION
 from swarmnet.core.orchestrator.slots.volumes.records import MAX_USERS
 from swarmnet.core.orchestrator.storage import holds_slot
 
@@ -16,7 +17,8 @@ from swarmnet.core.orchestrator.storage import holds_slot
 class Records:
     """One list of the reports. A node has two records of a name if processes and containers both used it."""
 
-    def __init__(self) -> None:
+    def __init__(self, prefix: str = "") -> None:
+        self._prefix = prefix
         self._records: dict[str, dict[str, list[types.VolumeCopy]]] = {}
 
     def of(self, name: str) -> Mapping[str, Sequence[types.VolumeCopy]]:
@@ -30,13 +32,13 @@ class Records:
         self, node_id: str, old: Iterable[types.VolumeCopy], new: Iterable[types.VolumeCopy]
     ) -> set[str]:
         """Replace a node's records, and return the names that it no longer has."""
-        before = {each.name for each in old if node_id in self.of(each.name)}
+        before = {name for each in old if node_id in self.of(name := self._prefix + each.name)}
         for name in before:
             del self._records[name][node_id]
             if not self._records[name]:
                 del self._records[name]
         for record in filter(_is_valid, new):
-            self._records.setdefault(record.name, {}).setdefault(node_id, []).append(record)
+            self._records.setdefault(self._prefix + record.name, {}).setdefault(node_id, []).append(record)
         return {name for name in before if node_id not in self.of(name)}
 
 
@@ -44,7 +46,7 @@ class Reports:
     """The workers' records, as in `VolumeReport`."""
 
     def __init__(self) -> None:
-        self.copies, self.missing, self.mounts = Records(), Records(), Records()
+        self.copies, self.missing, self.mounts = Records(), Records(), Records(LOCATION)
         self.out_of_reach = Records()
         self.foreign = Records()
         """The foreign ones of `copies`."""

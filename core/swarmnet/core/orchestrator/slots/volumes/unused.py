@@ -4,25 +4,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from enum import IntEnum, auto
-from itertools import filterfalse
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.slots.nodes import is_lost, may_keep
-from swarmnet.core.orchestrator.slots.volumes import foreign
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
-from swarmnet.core.orchestrator.slots.volumes.homes import SlotName
-from swarmnet.core.orchestrator.slots.volumes.names import depends_on_slot
-from swarmnet.core.orchestrator.slots.volumes.outcomes import (
-    Blocked,
-    Found,
-    Fresh,
-    await_choice,
-    await_reports,
-)
-from swarmnet.core.orchestrator.slots.volumes.seeker import Seeker
-from swarmnet.core.orchestrator.slots.volumes.twins import are_twins, find_twin, twin_reason
+from swarmnet.core.orchestrator.slots.volumes.names import SlotName, depends_on_slot
+from swarmnet.core.orchestrator.slots.volumes.obstacles import describe_unmountable, unmountable_copies
+from swarmnet.core.orchestrator.slots.volumes.outcomes import Blocked, Found, await_choice
+from swarmnet.core.orchestrator.slots.volumes.pending import PendingTask
+from swarmnet.core.orchestrator.slots.volumes.protection import Protection
+from swarmnet.core.orchestrator.slots.volumes.renames import is_of_stack, is_renamed
 
 
 class _Match(IntEnum):
@@ -34,75 +26,49 @@ class _Match(IntEnum):
     OWN = auto()
 
 
-def find_unused(seeker: Seeker) -> Found | Blocked | None:
+def unused_copies(pending: PendingTask) -> list[Copy]:
+    """Return the copies that the slot could take: of a job's input, or of what a service writes."""
+    read, written = pending.read, pending.written
+    sources = sorted((read or written) if is_job(pending.spec) else (written or read))
+    return [copy for each in sources for copy in pending.copies_of([each]) if _is_free(pending, copy, each)]
+
+
+def find_best(pending: PendingTask, copies: list[Copy]) -> Found | Blocked | None:
     """Return the node whose unused copies match the slot best."""
-    copies = seeker.allowed(unused_copies(seeker))
-
-    # After a recovery, a better copy may be on a node that is about to connect.
-    if seeker.is_stateful and (expected := list(filterfalse(is_lost, seeker.unreported_nodes()))):
-        return await_reports(seeker.slot, expected, copies)
-
-    best = _best_matches(seeker.slot, copies)
+    best = _best_matches(pending.slot, copies)
 
     # Nothing records which of another program's copies it used last.
-    if not seeker.is_guest and (rivals := _foreign_rivals(seeker, best)):
-        return _await_foreign_choice(seeker, rivals)
+    if not pending.is_follower and (foreign := [copy for copy in best if copy.is_foreign]):
+        sources = sorted(pending.written | pending.read)
+        others = [
+            e for s in sources for e in pending.allowed(unmountable_copies(pending, s, None)) if e.is_foreign
+        ]
+        if len({copy.node.meta.id for copy in foreign + others}) > 1:
+            wait = await_choice(pending.slot, foreign + others)
+            return wait._replace(reason=f"{wait.reason}; {describe_unmountable(others)}") if others else wait
 
     # A stateful slot waits for a container to leave its data. Others are not drawn to it.
-    if not (seeker.is_stateful or seeker.is_guest):
-        best = [copy for copy in best if not copy.container_beside(seeker.task.spec)]
-    found = seeker.found(best, is_required=False)
+    if not (pending.is_stateful or pending.is_follower):
+        best = [copy for copy in best if not copy.container_beside(pending.task.spec)]
+    found = pending.found(best)
 
     # A stateful slot does not guess between equally good nodes.
-    is_ambiguous = found is not None and found.is_required and len(found.nodes) > 1
-    return await_choice(seeker.slot, best) if is_ambiguous else found
+    return await_choice(pending.slot, best) if found and found.is_required and found.nodes[1:] else found
 
 
-def _foreign_rivals(seeker: Seeker, best: list[Copy]) -> list[Copy]:
-    """Return the foreign copies if the best match is one, and several nodes have them."""
-    usable = [copy for copy in best if copy.is_foreign]
-    rivals = usable + [copy for copy in foreign.hidden_from(seeker) if copy.is_foreign] if usable else []
-    return rivals if len({copy.node.meta.id for copy in rivals}) > 1 else []
-
-
-def _await_foreign_choice(seeker: Seeker, rivals: list[Copy]) -> Blocked:
-    wait = await_choice(seeker.slot, rivals)
-    hidden = [copy for copy in rivals if not copy.is_visible_to(seeker.task.spec)]
-    return wait._replace(reason=f"{wait.reason}; {foreign.describe_hidden(hidden)}") if hidden else wait
-
-
-def unused_copies(seeker: Seeker) -> list[Copy]:
-    """Return the copies that the slot could take: of a job's input, or of what a service writes."""
-    read, written = seeker.read, seeker.written
-    sources = (read or written) if is_job(seeker.spec) else (written or read)
-    return [
-        copy
-        for source in sorted(sources)
-        for copy in seeker.copies_of([source])
-        if _is_free(seeker, copy, source)
-    ]
-
-
-def start_fresh(seeker: Seeker) -> Fresh:
-    """Keep a stateful slot without data off the copies of its twins and its siblings."""
-    avoid, advice = set[str](), ""
-    for copy in seeker.allowed(seeker.copies_of(seeker.written)) if seeker.is_stateful_writer else ():
-        if twin := find_twin(copy, seeker.service, seeker.slot.slot, is_resident=False):
-            avoid.add(copy.node.meta.id)
-            advice = advice or twin_reason(copy, seeker.service, twin)
-        elif _is_due_to_sibling(seeker, copy) and not _is_in_use(seeker, copy):
-            avoid.add(copy.node.meta.id)
-    if unfit := _unfit_for_stack(seeker):
-        advice = advice or "the services of its stack that share its volumes could not run on the other nodes"
-    return Fresh(frozenset(avoid | unfit), advice)
-
-
-def _unfit_for_stack(seeker: Seeker) -> set[str]:
-    """Return the nodes to which the services that share the task's volumes could not follow it."""
-    common = types.ServiceSpec(constraints=seeker.service.stack_file.common_constraints)
-    nodes = seeker.transaction.scan(types.Node) if common.constraints and seeker.has_new_rules else []
-    fit = {e.meta.id for e in nodes if not is_lost(e) and may_keep(e, common) and may_keep(e, seeker.spec)}
-    return {node.meta.id for node in nodes} - fit if fit else set()
+def start_fresh(pending: PendingTask) -> Found:
+    """Keep a slot without data off its siblings' copies, and off nodes that its stack could not use."""
+    copies = pending.copies_of(pending.written) if pending.is_protected(Protection.STATEFUL) else []
+    avoid = {e.node.meta.id for e in copies if _is_due_to_sibling(pending, e) and not _is_in_use(pending, e)}
+    common = types.ServiceSpec(constraints=pending.service.stack_file.common_constraints)
+    nodes = pending.copies.workers if common.constraints and pending.has_new_rules else []
+    fit = {e.meta.id for e in nodes if not is_lost(e) and may_keep(e, common) and may_keep(e, pending.spec)}
+    if not fit:
+        return Found(avoid=frozenset(avoid))
+    advice = "the services of its stack that share its volumes could not run on the other nodes"
+    return Found(
+        avoid=frozenset(avoid.union(e.meta.id for e in nodes if e.meta.id not in fit)), advice=advice
+    )
 
 
 def _best_matches(slot: SlotName, copies: list[Copy]) -> list[Copy]:
@@ -123,48 +89,38 @@ def _match(slot: SlotName, copy: Copy) -> _Match:
     return _Match.LEFT_BEHIND if copy.is_left_behind else _Match.ANY
 
 
-def _is_free(seeker: Seeker, copy: Copy, source: str) -> bool:
-    if seeker.slot in copy.users:
+def _is_free(pending: PendingTask, copy: Copy, source: str) -> bool:
+    if pending.slot in copy.users:
         return True
-    if _is_in_use(seeker, copy) or (copy.is_foreign and not copy.is_visible_to(seeker.task.spec)):
+    if _is_in_use(pending, copy) or (copy.is_foreign and not copy.is_mountable_by(pending.task.spec)):
         return False
     # A name with the slot's number in it cannot be a sibling's.
-    return depends_on_slot(source) or not _is_due_to_sibling(seeker, copy)
+    return depends_on_slot(source) or not _is_due_to_sibling(pending, copy)
 
 
-def _is_in_use(seeker: Seeker, copy: Copy) -> bool:
+def _is_in_use(pending: PendingTask, copy: Copy) -> bool:
     """Report whether another slot writes to a copy, unless this slot succeeds one that shared it."""
     # A sibling keeps its copy even while it is scaled away.
-    if any(slot.service == seeker.slot.service for slot in copy.writers):
+    if any(slot.service == pending.slot.service for slot in copy.writers):
         return True
-    active = [writer for writer in copy.writers.values() if writer.is_active]
-    if not active:
-        return False
 
     # A renamed service goes to its former name's copy, and waits there until that is gone.
-    if seeker.is_stateful and any(are_twins(seeker.service, writer.service) for writer in active):
+    active = copy.active_writers.values()
+    if not active or (pending.is_stateful and any(is_renamed(pending.service, e.service) for e in active)):
         return False
 
-    # A database that is in use gets a second writer only as the successor of one like it.
+    # A database that is in use gets a second writer only as the successor of a removed one like it.
     is_guarded = any(writer.is_stateful for writer in active)
     return not any(
-        _succeeds(seeker, user, was_stateful=was_stateful)
+        is_of_stack(pending.spec, user.service) or (was_stateful and pending.is_stateful)
         for user, was_stateful in copy.users.items()
-        if not is_guarded or was_stateful == seeker.is_stateful
+        if not pending.transaction.named(types.Service, user.service)
+        if not is_guarded or was_stateful == pending.is_stateful
     )
 
 
-def _succeeds(seeker: Seeker, user: SlotName, *, was_stateful: bool) -> bool:
-    """Report whether this slot may be a removed one under a new name."""
-    if seeker.transaction.named(types.Service, user.service):
-        return False
-    stack = seeker.spec.labels.get(STACK_LABEL)
-    is_of_stack = bool(stack) and user.service.startswith(f"{stack}_")
-    return is_of_stack or (was_stateful and seeker.is_stateful)
-
-
-def _is_due_to_sibling(seeker: Seeker, copy: Copy) -> bool:
+def _is_due_to_sibling(pending: PendingTask, copy: Copy) -> bool:
     """Report whether a copy is due to another of the service's slots, by its number."""
-    own_numbers = {user.slot for user in copy.users if user.service == seeker.slot.service}
+    own_numbers = {user.slot for user in copy.users if user.service == pending.slot.service}
     numbers = own_numbers or {user.slot for user in copy.users}
-    return seeker.slot.slot not in numbers and any(0 < number <= seeker.spec.replicas for number in numbers)
+    return pending.slot.slot not in numbers and any(0 < each <= pending.spec.replicas for each in numbers)

@@ -1,0 +1,119 @@
+"""The search for the copy that a slot's next task should use. docs/volume-reference.md states the rules."""
+
+from __future__ import annotations
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.modes import is_single
+from swarmnet.core.orchestrator.slots.volumes import followers, unused
+from swarmnet.core.orchestrator.slots.volumes.copies import Copy
+from swarmnet.core.orchestrator.slots.volumes.names import name_on
+from swarmnet.core.orchestrator.slots.volumes.outcomes import (
+    Blocked,
+    Found,
+    await_choice,
+    list_nodes,
+    moving_advice,
+)
+from swarmnet.core.orchestrator.slots.volumes.pending import PendingTask
+from swarmnet.core.orchestrator.slots.volumes.recovery import moved_to
+from swarmnet.core.orchestrator.task_reasons import reason_of
+
+
+def locate(pending: PendingTask) -> Found | Blocked:
+    """Return where a pending task finds its data, or why nobody can tell."""
+    # A global slot, or an operator's choice, leaves nothing to search for.
+    if given := pending.transaction.peek(types.Node, pending.task.node_id or pending.chosen_node_id):
+        return Found([given], is_required=True)
+    if pending.directories and not pending.written:
+        return _find_directories(pending)
+    if pending.has_lost_its_node:
+        return _find_after_removal(pending)
+    found = _find_volumes(pending) if pending.written or pending.read else Found()
+    return found or unused.start_fresh(pending)
+
+
+def data_only_on(pending: PendingTask, node: types.Node) -> list[str]:
+    """Return the volumes or directories of a protected slot whose current copy only this node has."""
+    nodes = found.nodes if isinstance(found := locate(pending), Found) else filter(None, [pending.home_node])
+    others = (copy for copy in unused.unused_copies(pending) if copy.node.meta.id != node.meta.id)
+    if all(e.meta.id != node.meta.id for e in nodes) or any(_is_current(pending, copy) for copy in others):
+        return []
+    volumes = [copy.name for copy in pending.copies.on(pending.task, node, written=True)]
+    return volumes or [e.source for e in pending.directories if e.has_files and e.node_id == node.meta.id]
+
+
+def _find_volumes(pending: PendingTask) -> Found | Blocked | None:
+    home = pending.home_node
+    at_home = Found([home], pending.is_stateful) if home is not None else None
+    if not pending.seeks_copies:
+        return at_home
+
+    # A follower goes to the service whose data it needs, even away from its own home.
+    if pending.is_follower and (joined := followers.follow(pending)):
+        return joined
+
+    # An existing slot returns to its copy, unless it may have moved on before a recovery.
+    if home is not None and pending.home is not None and pending.uses_last_volumes:
+        is_certain = pending.is_follower or pending.homes.is_certain(pending.home)
+        return at_home if is_certain else _find_after_recovery(pending, home)
+
+    # The tasks of a parallel job would all crowd onto one unused copy.
+    if pending.spec.replicas > 1 and not pending.is_stateful:
+        return at_home
+
+    # Data that an earlier service has left comes before the copy that the rest of the stack uses.
+    copies = pending.allowed(unused.unused_copies(pending))
+    if (
+        is_single(pending.spec)
+        and not any(copy.users for copy in copies)
+        and (joined := followers.join_stack(pending))
+    ):
+        return joined
+    return unused.find_best(pending, copies) or at_home or followers.join_for_reading(pending)
+
+
+def _find_after_recovery(pending: PendingTask, home: types.Node) -> Found | Blocked:
+    """Return where a slot belongs that its recovered home was not running."""
+    if (node := moved_to(pending, home)) is not None:
+        return Found([node], pending.is_stateful)
+    # It is stopped, and nothing says which of several copies it used last.
+    copies = unused.unused_copies(pending)
+    if pending.is_stateful and any(copy.node.meta.id != home.meta.id for copy in copies):
+        return await_choice(pending.slot, copies)
+    return Found([home], pending.is_stateful)
+
+
+def _find_after_removal(pending: PendingTask) -> Found | Blocked:
+    """Return where a slot continues whose node was removed: on its host's new entry, or a restored copy."""
+    copies = pending.allowed(unused.unused_copies(pending))
+    current = [copy for copy in copies if _is_current(pending, copy)]
+
+    # Only a scale to zero and back says that a restore is complete.
+    was_stopped = all(each.meta.id == pending.task.meta.id for each in pending.in_slot)
+    if not current and was_stopped and reason_of(pending.task) != types.TASK_REASON_VOLUME:
+        current = [copy for copy in copies if not (copy.users or copy.left_by or copy.is_foreign)]
+    if len({copy.node.meta.id for copy in current}) == 1:
+        return Found([current[0].node], is_required=True)
+    name = name_on(min(pending.written), pending.task, types.Node())
+    others = f", and there are copies on {list_nodes(copy.node for copy in copies)}" if copies else ""
+    return Blocked(
+        f"the node that had volume {name} was removed{others}. {moving_advice(pending.slot, name)}", copies
+    )
+
+
+def _is_current(pending: PendingTask, copy: Copy) -> bool:
+    """Report whether a copy away from home has a slot's newest data. A recovery forgets which were left."""
+    may_be_older = pending.home and pending.home.recovered and copy.node.HasField("recovered_at")
+    return pending.slot in copy.users and (not may_be_older or copy.name in copy.node.recovered_in_use)
+
+
+def _find_directories(pending: PendingTask) -> Found:
+    """Keep a single replica on the host whose directories it wrote to, or else try the others in turn."""
+    node_ids = sorted({each.node_id for each in pending.directories})
+    nodes = list(filter(None, (pending.transaction.peek(types.Node, id_) for id_ in node_ids)))
+    if (source := next((each.source for each in pending.directories if each.has_files), None)) is None:
+        return Found(nodes)
+    home = pending.homes.directories.home(pending.task)
+    where = f"node {list_nodes(nodes)}" if nodes else "a node that was removed"
+    advice = f"its files in {source} are on {where}. {moving_advice(pending.slot, source)}"
+    return Found(nodes, avoid=frozenset(home.left | home.empty).difference(node_ids), advice=advice)

@@ -1,0 +1,81 @@
+"""The gate after a recovery: a slot may have moved since the state was saved, and only workers know that."""
+
+from __future__ import annotations
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.constraints import is_pinned
+from swarmnet.core.orchestrator.slots.nodes import is_lost
+from swarmnet.core.orchestrator.slots.volumes.outcomes import Blocked, await_reports, await_stop
+from swarmnet.core.orchestrator.slots.volumes.pending import PendingTask
+from swarmnet.core.orchestrator.slots.volumes.protection import Protection
+from swarmnet.core.orchestrator.slots.volumes.unused import unused_copies
+from swarmnet.core.orchestrator.storage import writable_mounts
+from swarmnet.core.text.timestamps import seconds
+
+
+def await_recovery(pending: PendingTask) -> Blocked | None:
+    """Return why a task must wait until more is known about the time before a recovery."""
+    if not pending.slot.slot or not (pending.seeks_copies or pending.directories):
+        return None
+
+    # The slot's previous task may be newer than the recovered state.
+    is_guarded = pending.is_protected(Protection.STAYS)
+    found = [(node, e) for node in pending.copies.workers for e in node.recovered_running if is_guarded]
+    found = [
+        (node, e)
+        for node, e in found
+        if (e.service_id, e.slot) == (pending.task.service_id, pending.slot.slot)
+    ]
+    for node, running in found:
+        if any(each.task_id == running.task_id for each in pending.copies.unlisted(node)):
+            return await_stop("its previous task", node)
+
+    unreported = [node for node in pending.copies.workers if node.volumes_awaited]
+    if not unreported or pending.chosen_node_id:
+        return None
+    if _follows_doubtful_copy(pending):
+        copies = pending.allowed(pending.copies.of(pending.task))
+    elif _may_have_moved(pending, was_running=bool(found)):
+        # Only a slot that cannot do without its data waits for a lost node, which a new one never ran on.
+        unreported = [
+            e for e in unreported if not is_lost(e) or (is_guarded and _existed_at_recovery(pending, e))
+        ]
+        copies = pending.allowed(unused_copies(pending))
+    else:
+        return None
+    return await_reports(pending.slot, unreported, copies) if unreported else None
+
+
+def moved_to(pending: PendingTask, home: types.Node) -> types.Node | None:
+    """Return a slot's node if its recovered home says that it left, and exactly one other ran it."""
+    copies = unused_copies(pending)
+    running = [e for e in copies if pending.slot in e.recorded and e.name in e.node.recovered_in_use]
+    is_on_one_node = len({copy.node.meta.id for copy in running}) == 1
+    return (
+        running[0].node if is_on_one_node and not home.volumes_awaited and pending.allowed(running) else None
+    )
+
+
+def _follows_doubtful_copy(pending: PendingTask) -> bool:
+    if not pending.is_follower or is_pinned(pending.task.spec.constraints):
+        return False
+    writers = (each for copy in pending.copies.of(pending.task) for each in copy.writers.items())
+    return any(slot != pending.slot and each.is_stateful and not each.is_certain for slot, each in writers)
+
+
+def _may_have_moved(pending: PendingTask, *, was_running: bool) -> bool:
+    """Report whether a node that has not reported could have the slot's newest data, or its task."""
+    has_volumes = bool(pending.written or pending.read)
+    if has_volumes and pending.is_stateful and (pending.home_node is None or not pending.uses_last_volumes):
+        return True
+    if pending.is_follower or not has_volumes:  # no volume of its own says where it is
+        is_settled = bool(pending.directories) and not pending.homes.directories.home(pending.task).recovered
+        is_writer = pending.is_protected(Protection.STAYS) and bool(writable_mounts(pending.spec))
+        return is_writer and not (was_running or is_settled)
+    if pending.home is None or pending.home_node is None or not pending.uses_last_volumes:
+        return False
+    return not pending.homes.is_certain(pending.home) and moved_to(pending, pending.home_node) is None
+
+
+def _existed_at_recovery(pending: PendingTask, node: types.Node) -> bool:
+    return pending.home is not None or seconds(pending.service.meta.created_at) <= seconds(node.recovered_at)
