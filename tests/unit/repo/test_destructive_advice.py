@@ -160,10 +160,6 @@ REVIEWED: Final = {
         "Another node has joined as",
     ): "Only if it is the same host, which keeps its volumes. `node rm` names those that it lacks.",
     ("core/orchestrator/slots/machine.py", "Only if its host is off"): "The slot then waits for its data.",
-    (
-        "core/orchestrator/slots/volumes/outcomes.py",
-        "swarmnet node rm --force",
-    ): "Only for a host that is off.",
     ("manager/control/networks.py", "Try again when that node"): "Only for a worker that is down and lost.",
     ("cli/commands/node.py", "The worker of {} stays"): "The manager is out of Raft, or `node rm` refuses.",
     ("cli/commands/swarm/command.py", "conflicting options"): "Only names the option that was given.",

@@ -70,17 +70,13 @@ def return_advice(spec: types.ServiceSpec | None, node: types.Node, volume: str)
 
     if spec is None:
         how = "constrain a service to that node"
-    elif spec.stateful and spec.replicas == 1:
-        how = "update the service with --stateful=false and a constraint for that node, then --stateful"
     elif not allowed(spec.constraints, node):
         how = "change the service's constraints to select that node"
-    elif spec.replicas > 1 or spec.stateful:  # a constraint would move all slots, or none
+    elif spec.replicas > 1:
         how = "stop the service and copy it (`swarmnet volume inspect` shows the paths)"
     else:
-        how = (
-            "make that node available and run "
-            f"`swarmnet service update --constraint-add node.id=={node.meta.id} {shlex.quote(spec.name)}`"
-        )
+        choose = f"swarmnet volume choose --node {node.meta.id} {shlex.join([volume, f'{spec.name}.1'])}"
+        how = f"make that node available, scale the service to zero, run `{choose}`, and scale it up again"
     return (
         f"If you need that copy instead of the one in use, {how}. "
         f"If not, delete it with `swarmnet volume rm --node {node.meta.id} {shlex.quote(volume)}`."

@@ -28,21 +28,17 @@ def describe_data(state: State, service: types.Service, view: control.ServiceVie
     view.stateful = is_stateful(state, service)
     if not (service.spec.mounts or view.stateful):
         return
-    destinations, tasks = (
-        Destinations(Transaction(state), now),
-        state.get_index(Placement).tasks_of(service.meta.id),
-    )
+    destinations = Destinations(Transaction(state), now)
     for task in waiting_tasks(state, service):
-        pending = destinations.pending(task)
-        found = None if is_placed(task) or not view.stateful else destinations.of(task, lambda *_: True)
-        node_id = (
-            found.node_id if isinstance(found, Destination) else task.node_id if task.unreachable else ""
-        )
+        pending, node_id = destinations.pending(task), task.node_id if task.unreachable else ""
+        if not is_placed(task) and isinstance(found := destinations.of(task, lambda *_: True), Destination):
+            node_id = found.node_id
         if view.stateful and (node := state.get(types.Node, node_id)) is not None:
             view.waiting.add(slot=task.slot, node_id=node_id, volumes=volumes_on(pending.task, node))
         elif len(view.volume_waits) < _MAX_WAITS:
             view.volume_waits.append(f"{pending.slot}: {task.message}")
-    for task in {e.slot: e for e in tasks.values() if e.HasField("left_behind") and is_wanted(e)}.values():
+    tasks = state.get_index(Placement).tasks_of(service.meta.id).values()
+    for task in {e.slot: e for e in tasks if e.HasField("left_behind") and is_wanted(e)}.values():
         if names := _still_left(state, task):
             view.left_behind.add(slot=task.slot, node_id=task.left_behind.node_id, volumes=names)
 

@@ -167,7 +167,7 @@ def test_data_left_behind_is_a_hint_until_its_node_is_removed(host, swarm):
     found = status(host)["volumes"]
     assert found["State"] == "ok"
     assert "data-1 stayed behind on node w2" in found["Message"]
-    assert "node.id==node-w2 db" in host.swarmnet("service", "ps", "db").err
+    assert "volume choose --node node-w2 data-1 db.1" in host.swarmnet("service", "ps", "db").err
     host.swarmnet("service", "update", "-d", "--constraint-add=node.hostname==w1", "db")
     assert "change the service's constraints" in status(host)["volumes"]["Fix"]
     remove(swarm.state, types.Node, "node-w2")

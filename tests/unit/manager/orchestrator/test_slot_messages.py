@@ -27,7 +27,7 @@ def stateful_wait(remedy):
 
 SILENT_WAIT = (
     f"; {stateful_wait('Bring it back')}. Only if its host is off for good, run `swarmnet node rm --force "
-    "node-w1`; the slot then waits for a restored or an empty volume"
+    "node-w1`; a slot whose data it has then waits for a restored or an empty volume"
 )
 
 

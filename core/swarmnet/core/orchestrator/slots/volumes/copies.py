@@ -15,9 +15,10 @@ from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots.nodes import has_left, is_rejoined_as
 from swarmnet.core.orchestrator.slots.volumes import names
-from swarmnet.core.orchestrator.slots.volumes.homes import Homes
+from swarmnet.core.orchestrator.slots.volumes.homes import Home, Homes
 from swarmnet.core.orchestrator.slots.volumes.names import SlotName
 from swarmnet.core.orchestrator.slots.volumes.protection import is_stateful
+from swarmnet.core.orchestrator.storage import may_be_shared
 from swarmnet.core.orchestrator.tasks import is_wanted
 from swarmnet.core.store.state import Transaction
 
@@ -39,9 +40,9 @@ class Writer(NamedTuple):
 
     service: types.Service
     is_stateful: bool
-    is_active: bool = True
+    is_active: bool
     """False while the slot is scaled away."""
-    is_certain: bool = True
+    is_certain: bool
 
 
 @dataclass(slots=True)
@@ -84,6 +85,12 @@ class Copy:
             for slot, each in self.writers.items()
             if each.is_active or each.is_stateful or slot.service not in moved
         }
+
+    @property
+    def may_be_shared(self) -> bool:
+        """True if other nodes may reach a location's data, as any may until its worker has examined it."""
+        is_own = any(record.storage and not may_be_shared(record.storage) for record in self.records)
+        return self.name.startswith(names.LOCATION) and not is_own
 
     @property
     def is_left_behind(self) -> bool:
@@ -158,13 +165,6 @@ class Copies:
             if (writes or not written) and (copy := self.named(name).get(node.meta.id)) is not None:
                 yield copy
 
-    def out_of_reach(self, source: str, task: types.Task, nodes: Iterable[types.Node]) -> Iterator[Copy]:
-        """Yield a volume's copies in engines that run no tasks."""
-        for node in nodes:
-            name = names.name_on(source, task, node)
-            if records := self._homes.reports.out_of_reach.on(name, node.meta.id):
-                yield Copy(name, node, records, is_out_of_reach=True)
-
     def add_placed(self, task: types.Task, node: types.Node) -> None:
         for name in *names.volumes_on(task, node), *names.locations_on(task, node):
             self._placed.setdefault(name, []).append(task)
@@ -176,8 +176,7 @@ class Copies:
         for task in self._tasks(self._homes.mounting.of(name)):
             self._add(name, task.node_id, task)
         for service, slot, home in self._homes.residents(name):
-            is_active, is_certain = slot <= service.spec.replicas, self._homes.is_certain(home)
-            self._add(name, home.node_id, names.slot_task(service, slot), is_active, is_certain)
+            self._add(name, home.node_id, names.slot_task(service, slot), home)
         for old in [each for each in copies.values() if has_left(each.node)]:
             if (new := next((each for each in copies.values() if _is_same(old, each)), None)) is not None:
                 new.writers = old.writers | new.writers
@@ -189,22 +188,14 @@ class Copies:
         for node_id in self._homes.reports.mounts.of(location):
             self._copy(location, node_id)
         for task in self._tasks(self._homes.writing.of(location)):
-            if self._is_removed(task.service_id):
-                if is_on_node(task) and (copy := self._copy(location, task.node_id)):
-                    copy.removed_writers.append(True)
-            elif is_on_node(task) or self._is_restarting(task):
+            if is_on_node(task) or self._is_restarting(task):
                 self._add(location, task.node_id, task)
+            if is_on_node(task):
+                self._add_if_removed(location, task.node_id, task.service_id, is_confirmed=True)
         for node in self.workers:
-            for running in self.unlisted(node):
-                is_writer = location.removeprefix(names.LOCATION) in running.locations
-                if (
-                    is_writer
-                    and self._is_removed(running.service_id)
-                    and (copy := self._copy(location, node.meta.id))
-                ):
-                    copy.removed_writers.append(
-                        any(e.task_id == running.task_id for e in node.recovered_running)
-                    )
+            for running in (e for e in self.unlisted(node) if location[1:] in e.locations):
+                is_confirmed = any(each.task_id == running.task_id for each in node.recovered_running)
+                self._add_if_removed(location, node.meta.id, running.service_id, is_confirmed=is_confirmed)
 
     def unlisted(self, node: types.Node) -> Iterator[types.RunningSlot]:
         """Yield what a worker says that it runs, unless a stored task shows when that has stopped."""
@@ -217,8 +208,9 @@ class Copies:
         in_slot = self._transaction.get_index(Placement).in_slot(ended)
         return any(map(is_wanted, in_slot)) and ended is next(filter(was_assigned, reversed(in_slot)), None)
 
-    def _is_removed(self, service_id: str) -> bool:
-        return self._transaction.peek(types.Service, service_id) is None
+    def _add_if_removed(self, location: str, node_id: str, service_id: str, *, is_confirmed: bool) -> None:
+        if not self._transaction.peek(types.Service, service_id) and (copy := self._copy(location, node_id)):
+            copy.removed_writers.append(is_confirmed)
 
     def _tasks(self, ids: Iterable[str]) -> Iterator[types.Task]:
         return filter(None, (self._transaction.peek(types.Task, id_) for id_ in ids))
@@ -233,20 +225,17 @@ class Copies:
             copies[node_id] = Copy(name, node, records, self._homes.left_by(name, node_id), missing)
         return copies.get(node_id)
 
-    def _add(
-        self, name: str, node_id: str, task: types.Task, is_active: bool = True, is_certain: bool = True
-    ) -> None:
+    def _add(self, name: str, node_id: str, task: types.Task, home: Home | None = None) -> None:
+        """Add a task's use of a copy, or with `home` its slot's."""
         copy, service = self._copy(name, node_id), self._transaction.peek(types.Service, task.service_id)
-        if (
-            copy
-            and service
-            and not is_job(task.spec)
-            and names.volumes_on(task, copy.node).get(name, name.startswith(names.LOCATION))
-        ):
+        writes = copy and (name.startswith(names.LOCATION) or names.volumes_on(task, copy.node).get(name))
+        if copy and writes and service and not is_job(task.spec):
             slot = SlotName(service.spec.name, task.slot)
+            is_active = home is None or task.slot <= service.spec.replicas or slot in copy.writers
             # A single replica's former siblings are not stateful.
             stateful = service.spec.stateful or (task.slot == 1 and is_stateful(self._transaction, service))
-            copy.writers[slot] = Writer(service, stateful, is_active or slot in copy.writers, is_certain)
+            is_certain = home is None or self._homes.is_certain(home)
+            copy.writers[slot] = Writer(service, stateful, is_active, is_certain)
 
 
 def _is_same(old: Copy, new: Copy) -> bool:

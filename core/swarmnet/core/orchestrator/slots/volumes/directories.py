@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -15,20 +15,6 @@ from swarmnet.core.orchestrator.slots.volumes.reports import Reports
 from swarmnet.core.orchestrator.storage import holds_slot, may_be_shared, writable_mounts
 from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_wanted
-
-
-@dataclass(slots=True)
-class DirectoryHome:
-    """The node on which a slot last ran, with the sources of its writable bind mounts."""
-
-    node_id: str = ""
-    sources: tuple[str, ...] = ()
-    task_id: str = ""
-    left: set[str] = field(default_factory=set)
-    """The nodes that an operator has moved the slot away from, so that their files are out of date."""
-    recovered: bool = False
-    empty: set[str] = field(default_factory=set)
-    """The nodes that have rejected the slot since it last ran, because they lack its files."""
 
 
 class Directory(NamedTuple):
@@ -47,17 +33,20 @@ class Directories:
     nodes: Mapping[str, types.Node]
     services: Mapping[str, types.Service]
     service_ids: Mapping[str, str]
-    homes: dict[str, DirectoryHome] = field(default_factory=dict)
+    homes: dict[str, store.SlotHome] = field(default_factory=dict)
+    """Their `volumes` are the sources of the writable bind mounts."""
+    rejected: dict[str, set[str]] = field(default_factory=dict)
+    """The nodes that have rejected the slot since it last ran, because they lack its files."""
 
-    def home(self, task: types.Task) -> DirectoryHome:
-        return (task.slot == 1 and self.homes.get(task.service_id)) or DirectoryHome()
+    def home(self, task: types.Task) -> store.SlotHome:
+        return (task.slot == 1 and self.homes.get(task.service_id)) or store.SlotHome()
 
     def own(self, task: types.Task) -> list[Directory]:
         """Return a slot's directories: those at its home, or else those of its earlier services and names."""
         home, found = self.home(task), list[Directory]()
         home_id = next(self._nodes_at_recovery(task), home.node_id) if home.recovered else home.node_id
         for mount in _binds(task):
-            for node_id in [home_id] if mount.source in home.sources else self._inherited(mount, task):
+            for node_id in [home_id] if mount.source in home.volumes else self._inherited(mount, task):
                 record = self._record(mount, task, node_id)
                 if holds_slot(record.storage) and record.content != types.CONTENT_SINGLE_FILE:
                     found.append(Directory(mount.source, node_id, record.content == types.CONTENT_FILES))
@@ -89,42 +78,28 @@ class Directories:
     def follow_task(self, old: types.Task | None, new: types.Task) -> None:
         if new.slot != 1 or not (old is None or is_wanted(new)) or not (binds := _binds(new)):
             return
-        home, sources = self.homes.setdefault(new.service_id, DirectoryHome()), tuple(e.source for e in binds)
         if _has_started(new) and not (old and _has_started(old)):
-            left = (home.left | {home.node_id} if new.chosen_node_id else home.left) - {"", new.node_id}
-            self.homes[new.service_id] = DirectoryHome(new.node_id, sources, new.meta.id, left)
+            before, home = self.home(new), store.SlotHome(service_id=new.service_id, task_id=new.meta.id)
+            left = {*before.left_node_ids, before.node_id if new.chosen_node_id else ""} - {"", new.node_id}
+            home.node_id, home.volumes[:] = new.node_id, [mount.source for mount in binds]
+            home.left_node_ids.extend(sorted(left))
+            self.homes[new.service_id] = home
+            self.rejected.pop(new.service_id, None)
         elif new.state == types.TASK_STATE_REJECTED and reason_of(new) == types.TASK_REASON_VOLUME:
-            home.empty.add(new.node_id)
+            self.rejected.setdefault(new.service_id, set()).add(new.node_id)
 
     def follow_service(self, old: types.Service, new: types.Service | None) -> None:
+        if old.meta.id in self.rejected and (new is None or old.spec != new.spec):
+            del self.rejected[old.meta.id]  # the operator may have copied the files meanwhile
         if new is None:
             self.homes.pop(old.meta.id, None)
-        elif (home := self.homes.get(old.meta.id)) and old.spec != new.spec:
-            home.empty.clear()  # the operator may have copied the files meanwhile
 
     def remove_node(self, node_id: str) -> None:
         """Keep only the directories with files, before the report that tells them apart is lost."""
         for service_id, home in self.homes.items():
             if home.node_id == node_id:
                 own = self.own(slot_task(self.services[service_id], 1))
-                home.sources = tuple(e.source for e in own if e.has_files and e.source in home.sources)
-
-    def freeze(self) -> Iterator[store.SlotHome]:
-        for id_, home in self.homes.items():
-            saved = store.SlotHome(service_id=id_, node_id=home.node_id, task_id=home.task_id)
-            saved.volumes[:], saved.left_node_ids[:], saved.recovered = (
-                home.sources,
-                sorted(home.left),
-                home.recovered,
-            )
-            yield saved
-
-    def restore(self, saved: Iterable[store.SlotHome]) -> None:
-        """Correct what the stored tasks imply. A snapshot of 0.8.0 has nothing else."""
-        for each in (each for each in saved if each.service_id in self.services):
-            home = self.homes.setdefault(each.service_id, DirectoryHome())
-            home.node_id, home.sources, home.task_id = each.node_id, tuple(each.volumes), each.task_id
-            home.left, home.recovered = set(each.left_node_ids), each.recovered
+                home.volumes[:] = [e.source for e in own if e.has_files and e.source in home.volumes]
 
 
 def _binds(task: types.Task) -> list[types.Mount]:
@@ -132,7 +107,6 @@ def _binds(task: types.Task) -> list[types.Mount]:
 
 
 def _has_started(task: types.Task) -> bool:
-    has_exited = (
-        task.state in (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED) and not task.host_restarted
-    )
-    return task.HasField("started_at") or has_exited or reason_of(task) == types.TASK_REASON_STARTING
+    has_exited = task.state in (types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED)
+    is_starting = reason_of(task) == types.TASK_REASON_STARTING
+    return task.HasField("started_at") or is_starting or (has_exited and not task.host_restarted)

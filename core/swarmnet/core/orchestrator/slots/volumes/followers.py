@@ -42,19 +42,16 @@ def join_stack(pending: PendingTask) -> Found | None:
         specs = (writer.service.spec for writer in copy.writers.values())
         return any(spec.replicas <= 1 and spec.labels.get(STACK_LABEL) == stack for spec in specs)
 
-    own, common = (
-        pending.copies.of(pending.task),
-        pending.copies_of(pending.service.stack_file.common_volumes),
-    )
+    own = pending.copies.of(pending.task)
+    common = pending.copies_of(pending.service.stack_file.common_volumes)
     return _join(pending, filter(is_stacks, own)) or _join(pending, filter(is_stacks, common))
 
 
 def join_for_reading(pending: PendingTask) -> Found | None:
     """Return where a new single replica finds the volumes that it reads, unless it would share others."""
     copies = pending.copies_of(pending.read) if is_single(pending.spec) and not pending.spec.stateful else []
-    return _join(
-        pending, (e for e in copies if not any(pending.copies.on(pending.task, e.node, written=True)))
-    )
+    free = (copy for copy in copies if not any(pending.copies.on(pending.task, copy.node, written=True)))
+    return _join(pending, free)
 
 
 def other_writers(pending: PendingTask, source: str) -> Iterator[types.Service]:
@@ -98,11 +95,8 @@ def _stateful_copies(pending: PendingTask, source: str) -> list[Copy] | Found | 
     is_certain = all(writer.is_certain for copy in current for writer in copy.writers.values())
     candidates = pending.allowed(current if is_certain else owned)
     counts = Counter(user for copy in candidates for user in copy.users if user.slot)
-    return (
-        await_choice(pending.slot, candidates)
-        if max(counts.values(), default=0) > 1
-        else pending.allowed(current)
-    )
+    is_ambiguous = any(count > 1 for count in counts.values())
+    return await_choice(pending.slot, candidates) if is_ambiguous else pending.allowed(current)
 
 
 def _copies_before_first_start(

@@ -7,7 +7,8 @@ snapshots, because a scale to zero deletes the tasks. The workers' records outli
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import NamedTuple, TypeAlias
+from copy import deepcopy
+from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
@@ -39,6 +40,7 @@ class Home(NamedTuple):
     """It dates from a state that the swarm was recovered from, so the slot may have moved since."""
 
 
+K = TypeVar("K")
 _Left: TypeAlias = dict[str, dict[str, set[SlotName]]]
 
 
@@ -53,24 +55,24 @@ def _occupies(task: types.Task) -> bool:
     return is_on_node(task) or (not task.slot and is_wanted(task) and not is_job(task.spec))
 
 
-class _Users:
-    """The ids of tasks by the names that they use."""
+class _Users(Generic[K]):
+    """The ids of tasks or slots by the names that they use."""
 
     def __init__(self) -> None:
-        self._ids: dict[str, dict[str, None]] = {}
-        self.names: dict[str, Collection[str]] = {}
+        self._ids: dict[str, dict[K, None]] = {}
+        self.names: dict[K, Collection[str]] = {}
 
-    def of(self, name: str) -> Collection[str]:
+    def of(self, name: str) -> Collection[K]:
         return self._ids.get(name, ())
 
-    def add(self, task_id: str, names: Collection[str]) -> None:
-        self.names[task_id] = tuple(names)
+    def add(self, id_: K, names: Collection[str]) -> None:
+        self.names[id_] = tuple(set(names))
         for name in names:
-            self._ids.setdefault(name, {})[task_id] = None
+            self._ids.setdefault(name, {})[id_] = None
 
-    def remove(self, task_id: str) -> None:
-        for name in self.names.pop(task_id, ()):
-            del self._ids[name][task_id]
+    def remove(self, id_: K) -> None:
+        for name in self.names.pop(id_, ()):
+            del self._ids[name][id_]
             if not self._ids[name]:
                 del self._ids[name]
 
@@ -86,9 +88,9 @@ class Homes:
         self.directories = Directories(self.reports, self._nodes, self._services, self._service_ids)
         self._homes: dict[str, dict[int, tuple[Home, ...]]] = {}
         """By service and slot: the home, then the previous one, in case the node rejects the task."""
-        self._residents: dict[str, dict[tuple[str, int], Home]] = {}
-        """The current homes by volume name, then by service id and slot."""
-        self.mounting, self.writing = _Users(), _Users()
+        self._residents = _Users[tuple[str, int]]()
+        """The service id and number of each slot whose current home has a volume."""
+        self.mounting, self.writing = _Users[str](), _Users[str]()
         """The tasks that use a volume now, and the stored ones that were assigned a writable location."""
         self._left: _Left = {}
         """The slots that moved away from a copy, by node id and volume name."""
@@ -140,8 +142,8 @@ class Homes:
 
     def residents(self, name: str) -> Iterator[tuple[types.Service, int, Home]]:
         """Yield the service, number and home of each slot whose home has this volume."""
-        for (service_id, slot), home in self._residents.get(name, {}).items():
-            yield self._services[service_id], slot, home
+        for service_id, slot in self._residents.of(name):
+            yield self._services[service_id], slot, self._homes[service_id][slot][0]
 
     def is_certain(self, home: Home) -> bool:
         """Report whether a slot cannot have moved on from its home without the managers' knowledge."""
@@ -157,7 +159,8 @@ class Homes:
             if homes and all(each.node_id != node_id and self.is_certain(each) for each in homes):
                 left |= before
         for user in self._recorded(name, node_id):
-            home = self._residents.get(name, {}).get((self._service_ids.get(user.service, ""), user.slot))
+            known = self._homes.get(self._service_ids.get(user.service, ""), {}).get(user.slot, ())
+            home = next((each for each in known[:1] if name in each.volumes), None)
             if home is None or home.node_id == node_id or not self.is_certain(home):
                 continue
             # The home may be this host's entry from before it joined again.
@@ -256,15 +259,11 @@ class Homes:
                 self._mark_left(node_id, [name], *self.left_by(name, node_id))
 
     def _set(self, service_id: str, slot: int, homes: tuple[Home, ...]) -> None:
-        slots = self._homes.setdefault(service_id, {})
-        for name in {name for home in slots.pop(slot, ())[:1] for name in home.volumes}:
-            del self._residents[name][service_id, slot]
-            if not self._residents[name]:
-                del self._residents[name]
+        self._homes.setdefault(service_id, {}).pop(slot, None)
+        self._residents.remove((service_id, slot))
         if homes:
-            slots[slot] = homes
-            for name in homes[0].volumes:
-                self._residents.setdefault(name, {})[service_id, slot] = homes[0]
+            self._homes[service_id][slot] = homes
+            self._residents.add((service_id, slot), homes[0].volumes)
 
     def replace_service(self, old: types.Service | None, new: types.Service | None) -> None:
         if old is not None:
@@ -342,7 +341,7 @@ class Homes:
                 self._set(service_id, slot, tuple(each._replace(recovered=True) for each in homes))
 
     def freeze(self) -> Callable[[], bytes]:
-        saved = store.SlotHomes(has_left=True, directories=self.directories.freeze())
+        saved = store.SlotHomes(has_left=True, directories=self.directories.homes.values())
         for service_id, slots in self._homes.items():
             for slot, homes in slots.items():
                 for home in homes:
@@ -353,8 +352,10 @@ class Homes:
 
     def restore(self, encoded: bytes) -> None:
         saved = store.SlotHomes.FromString(encoded)
-        self._homes, self._residents = {}, {}
-        self.directories.restore(saved.directories)
+        self._homes, self._residents = {}, _Users()
+        # A snapshot of 0.8.0 has no directories, which then follow from its tasks.
+        directories = (deepcopy(each) for each in saved.directories if each.service_id in self._services)
+        self.directories.homes |= {each.service_id: each for each in directories}
         for each in (each for each in saved.homes if each.service_id in self._services):
             task = slot_task(self._services[each.service_id], each.slot)
             names = (

@@ -4,16 +4,10 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_single
-from swarmnet.core.orchestrator.slots.volumes import followers, unused
+from swarmnet.core.orchestrator.slots.volumes import followers, outcomes, unused
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.names import name_on
-from swarmnet.core.orchestrator.slots.volumes.outcomes import (
-    Blocked,
-    Found,
-    await_choice,
-    list_nodes,
-    moving_advice,
-)
+from swarmnet.core.orchestrator.slots.volumes.outcomes import Blocked, Found, list_nodes, moving_advice
 from swarmnet.core.orchestrator.slots.volumes.pending import PendingTask
 from swarmnet.core.orchestrator.slots.volumes.recovery import moved_to
 from swarmnet.core.orchestrator.task_reasons import reason_of
@@ -63,13 +57,9 @@ def _find_volumes(pending: PendingTask) -> Found | Blocked | None:
 
     # Data that an earlier service has left comes before the copy that the rest of the stack uses.
     copies = pending.allowed(unused.unused_copies(pending))
-    if (
-        is_single(pending.spec)
-        and not any(copy.users for copy in copies)
-        and (joined := followers.join_stack(pending))
-    ):
-        return joined
-    return unused.find_best(pending, copies) or at_home or followers.join_for_reading(pending)
+    may_join = is_single(pending.spec) and not any(copy.users for copy in copies)
+    joined = followers.join_stack(pending) if may_join else None
+    return joined or unused.find_best(pending, copies) or at_home or followers.join_for_reading(pending)
 
 
 def _find_after_recovery(pending: PendingTask, home: types.Node) -> Found | Blocked:
@@ -79,7 +69,7 @@ def _find_after_recovery(pending: PendingTask, home: types.Node) -> Found | Bloc
     # It is stopped, and nothing says which of several copies it used last.
     copies = unused.unused_copies(pending)
     if pending.is_stateful and any(copy.node.meta.id != home.meta.id for copy in copies):
-        return await_choice(pending.slot, copies)
+        return outcomes.await_choice(pending.slot, copies)
     return Found([home], pending.is_stateful)
 
 
@@ -96,9 +86,8 @@ def _find_after_removal(pending: PendingTask) -> Found | Blocked:
         return Found([current[0].node], is_required=True)
     name = name_on(min(pending.written), pending.task, types.Node())
     others = f", and there are copies on {list_nodes(copy.node for copy in copies)}" if copies else ""
-    return Blocked(
-        f"the node that had volume {name} was removed{others}. {moving_advice(pending.slot, name)}", copies
-    )
+    reason = f"the node that had volume {name} was removed{others}"
+    return Blocked(f"{reason}. {moving_advice(pending.slot, name)}", copies)
 
 
 def _is_current(pending: PendingTask, copy: Copy) -> bool:
@@ -113,7 +102,8 @@ def _find_directories(pending: PendingTask) -> Found:
     nodes = list(filter(None, (pending.transaction.peek(types.Node, id_) for id_ in node_ids)))
     if (source := next((each.source for each in pending.directories if each.has_files), None)) is None:
         return Found(nodes)
-    home = pending.homes.directories.home(pending.task)
+    known = pending.homes.directories
+    avoid = {*known.home(pending.task).left_node_ids, *known.rejected.get(pending.task.service_id, ())}
     where = f"node {list_nodes(nodes)}" if nodes else "a node that was removed"
     advice = f"its files in {source} are on {where}. {moving_advice(pending.slot, source)}"
-    return Found(nodes, avoid=frozenset(home.left | home.empty).difference(node_ids), advice=advice)
+    return Found(nodes, avoid=frozenset(avoid.difference(node_ids)), advice=advice)

@@ -56,9 +56,8 @@ def location_on(mount: types.Mount, task: types.Task, node: types.Node) -> str:
     if any(OPENING in text for text in (mount.source, *mount.volume_options.values())):
         mount = deepcopy(mount)
         mount.source = name_on(mount.source, task, node)
-        mount.volume_options.update(
-            {k: name_on(text, task, node) for k, text in mount.volume_options.items()}
-        )
+        for key, text in list(mount.volume_options.items()):
+            mount.volume_options[key] = name_on(text, task, node)
     return LOCATION + location_of(mount)
 
 

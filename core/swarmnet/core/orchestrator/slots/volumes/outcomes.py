@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.slots.machine import give_up_advice
 from swarmnet.core.orchestrator.slots.nodes import is_lost
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.names import SlotName
@@ -56,10 +57,22 @@ def describe_choice(slot: SlotName, copies: Sequence[Copy]) -> str:
     return f"choose among {' and '.join(places)} with `{command}`"
 
 
-def await_choice(slot: SlotName, copies: Sequence[Copy]) -> Blocked:
-    return Blocked(
-        f"cannot tell which copy of its volume is current: {describe_choice(slot, copies)}", copies
+def describe_unmountable(copies: Sequence[Copy]) -> str:
+    """Say why a task cannot mount the first copy and those like it, and how to change that."""
+    first = copies[0]
+    alike = (e for e in copies if (e.name, e.is_out_of_reach) == (first.name, first.is_out_of_reach))
+    subject = f"volume {first.name} on node {list_nodes(each.node for each in alike)}"
+    if first.is_out_of_reach:
+        return f"{subject} is in a Docker engine that runs no tasks. To use it, give the worker --docker-host"
+    return (
+        f"{subject} is the other executor's: containers and processes have separate volumes. To use it, "
+        "change the image: `host` and loaded images run as processes, and others in Docker"
     )
+
+
+def await_choice(slot: SlotName, copies: Sequence[Copy]) -> Blocked:
+    reason = "cannot tell which copy of its volume is current"
+    return Blocked(f"{reason}: {describe_choice(slot, copies)}", copies)
 
 
 def await_reports(slot: SlotName, nodes: Iterable[types.Node], copies: Sequence[Copy]) -> Blocked:
@@ -71,8 +84,5 @@ def await_reports(slot: SlotName, nodes: Iterable[types.Node], copies: Sequence[
 
 
 def await_stop(what: str, node: types.Node) -> Blocked:
-    remove = f"swarmnet node rm --force {node.meta.id}"
-    advice = f". Bring that node back. Only if its host is off for good, run `{remove}`"
-    return Blocked(
-        f"it waits until {what} has stopped on node {node.hostname}{advice if is_lost(node) else ''}"
-    )
+    reason = f"it waits until {what} has stopped on node {node.hostname}"
+    return Blocked(f"{reason}. Bring that node back. {give_up_advice(node)}" if is_lost(node) else reason)

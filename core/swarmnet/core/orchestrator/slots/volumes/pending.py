@@ -13,9 +13,10 @@ from swarmnet.core.orchestrator.mounts import is_single_writer, local_mounts, lo
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.preparation import was_assigned
 from swarmnet.core.orchestrator.slots.nodes import has_left, is_lost, may_keep
+from swarmnet.core.orchestrator.slots.volumes import names
 from swarmnet.core.orchestrator.slots.volumes.copies import Copies, Copy
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes
-from swarmnet.core.orchestrator.slots.volumes.names import SlotName, depends_on_node, volumes_on
+from swarmnet.core.orchestrator.slots.volumes.names import SlotName, is_written_by, volumes_on
 from swarmnet.core.orchestrator.slots.volumes.outcomes import Found
 from swarmnet.core.orchestrator.slots.volumes.protection import Protection, protection_of, service_of
 from swarmnet.core.store.state import Transaction
@@ -43,8 +44,8 @@ class PendingTask:
         return is_enabled(self.transaction, Feature.SINGLE_WRITERS)
 
     def is_protected(self, level: Protection) -> bool:
-        """Report whether the task is a writer with at least this protection. A job may be restoring data."""
-        return self.protection >= level and not is_job(self.spec)
+        """Report whether the task has at least this protection. A job has none: it may be restoring data."""
+        return (Protection.NONE if is_job(self.spec) else self.protection) >= level
 
     @property
     def seeks_copies(self) -> bool:
@@ -78,7 +79,7 @@ class PendingTask:
         """True if the task mounts one of the volumes that its slot last used."""
         if self.home is None:
             return False
-        if self.home_node is None and any(map(depends_on_node, self.written)):
+        if self.home_node is None and any(map(names.depends_on_node, self.written)):
             return True  # the names were those of a node that has been removed
         return not volumes_on(self.task, self.home_node or types.Node()).keys().isdisjoint(self.home.volumes)
 
@@ -109,6 +110,23 @@ class PendingTask:
 
     def copies_of(self, sources: Iterable[str]) -> list[Copy]:
         return [copy for source in sorted(sources) for copy in self.copies.of_source(source, self.task)]
+
+    def unmountable_copies(self, mount: types.Mount, node: types.Node | None) -> list[Copy]:
+        """Return the copies, on a node or with None on any, with data that the task cannot mount."""
+        found = list[Copy]()
+        for each in self.copies.workers if node is None else [node]:
+            copy = self.copies.named(name := names.name_on(mount.source, self.task, each)).get(each.meta.id)
+            if copy and not copy.is_mountable_by(self.task.spec):
+                found.append(copy)
+            if records := self.homes.reports.out_of_reach.on(name, each.meta.id):
+                found.append(Copy(name, each, records, is_out_of_reach=True))
+        if not found or mount.volume_options:
+            return []
+        # A service that has data under another executor has only the name in common with these.
+        executors = {record.docker for copy in found for record in copy.records}
+        records = [e for copy in self.copies_of([mount.source]) for e in (*copy.records, *copy.missing)]
+        has_other_data = is_written_by(self.spec, [each for each in records if executors != {each.docker}])
+        return [copy for copy in found if not has_other_data or is_written_by(self.spec, copy.records)]
 
     def allowed(self, copies: Iterable[Copy]) -> list[Copy]:
         return [copy for copy in copies if allowed(self.task.spec.constraints, copy.node)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
+from copy import deepcopy
 from typing import Final, NamedTuple, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -177,13 +178,10 @@ def running_slot(task: types.Task, records: types.VolumeReport) -> types.Running
 
 
 def with_running(records: types.VolumeReport, running: Iterable[types.RunningSlot]) -> types.VolumeReport:
-    return types.VolumeReport(
-        copies=records.copies,
-        missing=records.missing,
-        mounts=records.mounts,
-        running=running,
-        out_of_reach=records.out_of_reach,
-    )
+    result = deepcopy(records)
+    result.ClearField("running")
+    result.MergeFrom(types.VolumeReport(running=running))
+    return result
 
 
 def report(

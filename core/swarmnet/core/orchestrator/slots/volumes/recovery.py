@@ -19,13 +19,9 @@ def await_recovery(pending: PendingTask) -> Blocked | None:
         return None
 
     # The slot's previous task may be newer than the recovered state.
-    is_guarded = pending.is_protected(Protection.STAYS)
-    found = [(node, e) for node in pending.copies.workers for e in node.recovered_running if is_guarded]
-    found = [
-        (node, e)
-        for node, e in found
-        if (e.service_id, e.slot) == (pending.task.service_id, pending.slot.slot)
-    ]
+    is_guarded, slot = pending.is_protected(Protection.STAYS), (pending.task.service_id, pending.slot.slot)
+    recovered = ((node, running) for node in pending.copies.workers for running in node.recovered_running)
+    found = [(node, e) for node, e in recovered if (e.service_id, e.slot) == slot] if is_guarded else []
     for node, running in found:
         if any(each.task_id == running.task_id for each in pending.copies.unlisted(node)):
             return await_stop("its previous task", node)
@@ -36,10 +32,7 @@ def await_recovery(pending: PendingTask) -> Blocked | None:
     if _follows_doubtful_copy(pending):
         copies = pending.allowed(pending.copies.of(pending.task))
     elif _may_have_moved(pending, was_running=bool(found)):
-        # Only a slot that cannot do without its data waits for a lost node, which a new one never ran on.
-        unreported = [
-            e for e in unreported if not is_lost(e) or (is_guarded and _existed_at_recovery(pending, e))
-        ]
+        unreported = [node for node in unreported if not is_lost(node) or _waits_for_lost(pending, node)]
         copies = pending.allowed(unused_copies(pending))
     else:
         return None
@@ -51,9 +44,8 @@ def moved_to(pending: PendingTask, home: types.Node) -> types.Node | None:
     copies = unused_copies(pending)
     running = [e for e in copies if pending.slot in e.recorded and e.name in e.node.recovered_in_use]
     is_on_one_node = len({copy.node.meta.id for copy in running}) == 1
-    return (
-        running[0].node if is_on_one_node and not home.volumes_awaited and pending.allowed(running) else None
-    )
+    has_moved = is_on_one_node and not home.volumes_awaited and pending.allowed(running)
+    return running[0].node if has_moved else None
 
 
 def _follows_doubtful_copy(pending: PendingTask) -> bool:
@@ -77,5 +69,7 @@ def _may_have_moved(pending: PendingTask, *, was_running: bool) -> bool:
     return not pending.homes.is_certain(pending.home) and moved_to(pending, pending.home_node) is None
 
 
-def _existed_at_recovery(pending: PendingTask, node: types.Node) -> bool:
-    return pending.home is not None or seconds(pending.service.meta.created_at) <= seconds(node.recovered_at)
+def _waits_for_lost(pending: PendingTask, node: types.Node) -> bool:
+    """Report whether a slot cannot do without its data, and is old enough to have run on a lost node."""
+    existed = pending.home or seconds(pending.service.meta.created_at) <= seconds(node.recovered_at)
+    return bool(existed) and pending.is_protected(Protection.STAYS)

@@ -8,6 +8,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.orchestrator.image_names import familiar
+from swarmnet.core.orchestrator.slots.volumes.names import locations_on, slot_task
 
 _VERSION: Final = re.compile(r"[:@][^/]*$")
 
@@ -22,6 +23,12 @@ def is_renamed(service: types.Service, other: types.Service) -> bool:
     # Not every client says what its file lists.
     is_unknown = STACK_LABEL in service.spec.labels and not service.HasField("stack_file")
     return is_unknown and _program(service.spec) == _program(other.spec)
+
+
+def is_alike(*services: types.Service) -> bool:
+    """Tell a rename from unrelated programs with one mount in common, such as a directory for backups."""
+    one, other = (locations_on(slot_task(each, 1), types.Node()).keys() for each in services)
+    return one == other or len({repository_of(each.spec) for each in services}) == 1
 
 
 def is_of_stack(spec: types.ServiceSpec, name: str) -> bool:

@@ -7,10 +7,11 @@ from enum import IntEnum, auto
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.mounts import local_mounts
 from swarmnet.core.orchestrator.slots.nodes import is_lost, may_keep
+from swarmnet.core.orchestrator.slots.volumes import outcomes
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.names import SlotName, depends_on_slot
-from swarmnet.core.orchestrator.slots.volumes.obstacles import describe_unmountable, unmountable_copies
 from swarmnet.core.orchestrator.slots.volumes.outcomes import Blocked, Found, await_choice
 from swarmnet.core.orchestrator.slots.volumes.pending import PendingTask
 from swarmnet.core.orchestrator.slots.volumes.protection import Protection
@@ -39,13 +40,13 @@ def find_best(pending: PendingTask, copies: list[Copy]) -> Found | Blocked | Non
 
     # Nothing records which of another program's copies it used last.
     if not pending.is_follower and (foreign := [copy for copy in best if copy.is_foreign]):
-        sources = sorted(pending.written | pending.read)
-        others = [
-            e for s in sources for e in pending.allowed(unmountable_copies(pending, s, None)) if e.is_foreign
-        ]
+        mounts = local_mounts(pending.task.spec)
+        others = [copy for mount in mounts for copy in pending.unmountable_copies(mount, None)]
+        others = pending.allowed(copy for copy in others if copy.is_foreign)
         if len({copy.node.meta.id for copy in foreign + others}) > 1:
             wait = await_choice(pending.slot, foreign + others)
-            return wait._replace(reason=f"{wait.reason}; {describe_unmountable(others)}") if others else wait
+            why = f"; {outcomes.describe_unmountable(others)}" if others else ""
+            return wait._replace(reason=wait.reason + why)
 
     # A stateful slot waits for a container to leave its data. Others are not drawn to it.
     if not (pending.is_stateful or pending.is_follower):
@@ -63,12 +64,9 @@ def start_fresh(pending: PendingTask) -> Found:
     common = types.ServiceSpec(constraints=pending.service.stack_file.common_constraints)
     nodes = pending.copies.workers if common.constraints and pending.has_new_rules else []
     fit = {e.meta.id for e in nodes if not is_lost(e) and may_keep(e, common) and may_keep(e, pending.spec)}
-    if not fit:
-        return Found(avoid=frozenset(avoid))
+    unfit = {node.meta.id for node in nodes if fit and node.meta.id not in fit}
     advice = "the services of its stack that share its volumes could not run on the other nodes"
-    return Found(
-        avoid=frozenset(avoid.union(e.meta.id for e in nodes if e.meta.id not in fit)), advice=advice
-    )
+    return Found(avoid=frozenset(avoid | unfit), advice=advice if unfit else "")
 
 
 def _best_matches(slot: SlotName, copies: list[Copy]) -> list[Copy]:
