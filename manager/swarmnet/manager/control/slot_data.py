@@ -43,8 +43,8 @@ def describe_data(state: State, service: types.Service, view: control.ServiceVie
             view.left_behind.add(slot=task.slot, node_id=task.left_behind.node_id, volumes=names)
 
     # A single replica that only reads stays where it is when its volumes' writer moves.
-    reader = destinations.pending(slot_task(service, 1))
-    if is_single(service.spec) and reader.read and not reader.written:
+    reader = destinations.pending(slot_task(service, 1)) if is_single(service.spec) else None
+    if reader and reader.read and not reader.written:
         found = destinations.by_volumes(slot_task(service, 1), lambda *_: True)
         node = state.get(types.Node, found.node_id) if isinstance(found, Destination) else None
         nodes = {each.node_id for each in reader.in_slot if is_running(each)}

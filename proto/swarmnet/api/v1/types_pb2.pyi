@@ -1597,21 +1597,27 @@ class VolumeUser(_message.Message):
     SERVICE_FIELD_NUMBER: _builtins.int
     SLOT_FIELD_NUMBER: _builtins.int
     STATEFUL_FIELD_NUMBER: _builtins.int
+    TASK_CREATED_AT_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """the service's name"""
     slot: _builtins.int
     """0 for a global service"""
     stateful: _builtins.bool
+    @_builtins.property
+    def task_created_at(self) -> _timestamp_pb2.Timestamp:
+        """of a single replica's last task on a bind mount. Since 0.9.0"""
+
     def __init__(
         self,
         *,
         service: _builtins.str = ...,
         slot: _builtins.int = ...,
         stateful: _builtins.bool = ...,
+        task_created_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["task_created_at", b"task_created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service", "slot", b"slot", "stateful", b"stateful"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service", "slot", b"slot", "stateful", b"stateful", "task_created_at", b"task_created_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -123,7 +123,9 @@ class Swarm(World):
                 hostname=name, data_path_address=node.data_path_address, capabilities=node.capabilities
             )
             hello.capabilities.volumes.CopyFrom(
-                types.VolumeReport(copies=host.volumes, running=host.records.running)
+                types.VolumeReport(
+                    copies=host.volumes, running=host.records.running, mounts=host.records.mounts
+                )
             )
             hello.volumes_in_use.extend(
                 m.source for task in host.processes.values() for m in task.spec.mounts

@@ -173,6 +173,24 @@ def test_stopped_or_removed_service_finds_its_directory_again(swarm, steps):
     assert swarm.running_on("db") == ["w3"]
 
 
+@pytest.mark.parametrize("event", ["service rm", "restore"])
+def test_slot_finds_its_newest_directory_when_the_managers_have_forgotten_its_move(swarm, event):
+    swarm.create("db", BIND)
+    backup = swarm.state.freeze()()
+    swarm.run("node update --availability=drain w1")
+    swarm.run("volume choose --empty --node=w3 /srv/db db.1")
+    swarm.run("node update --availability=active w1")
+    if event == "restore":
+        swarm.hosts["w3"].reboot()
+        swarm.report_volumes("w3")
+        swarm.restore(backup)
+        swarm.say_hello("w1", "w2", "w3")
+    else:
+        swarm.run("service rm db")
+        swarm.create("db", BIND)
+    assert swarm.running_on("db") == ["w3"]
+
+
 # Stacks
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -42,11 +42,12 @@ class Directories:
         return (task.slot == 1 and self.homes.get(task.service_id)) or store.SlotHome()
 
     def own(self, task: types.Task) -> list[Directory]:
-        """Return a slot's directories: those at its home, or else those of its earlier services and names."""
+        """Return a slot's directories: those at its home, or else those that the workers remember."""
         home, found = self.home(task), list[Directory]()
-        home_id = next(self._nodes_at_recovery(task), home.node_id) if home.recovered else home.node_id
         for mount in _binds(task):
-            for node_id in [home_id] if mount.source in home.volumes else self._inherited(mount, task):
+            at_home = [home.node_id] if mount.source in home.volumes else []
+            is_certain = at_home and not home.recovered
+            for node_id in at_home if is_certain else self._last_used(mount, task) or at_home:
                 record = self._record(mount, task, node_id)
                 if holds_slot(record.storage) and record.content != types.CONTENT_SINGLE_FILE:
                     found.append(Directory(mount.source, node_id, record.content == types.CONTENT_FILES))
@@ -61,19 +62,21 @@ class Directories:
         location = location_on(mount, task, self.nodes.get(node_id, types.Node()))
         return next(iter(self.reports.mounts.on(location, node_id)), types.VolumeCopy())
 
-    def _nodes_at_recovery(self, task: types.Task) -> Iterator[str]:
-        found = ((id_, each) for id_, node in self.nodes.items() for each in node.recovered_running)
-        return (id_ for id_, each in found if (each.service_id, each.slot) == (task.service_id, task.slot))
+    def _last_used(self, mount: types.Mount, task: types.Task) -> list[str]:
+        """Return the node on which a slot last wrote to a directory, also under an earlier name.
 
-    def _inherited(self, mount: types.Mount, task: types.Task) -> Iterator[str]:
+        Records of 0.8.0 have no time, so there may be several. A new service's constraints come first.
+        """
         service = self.services.get(task.service_id) or types.Service(spec=task.spec)
+        is_new, times = not self.home(task).node_id, dict[str, int]()
         for node_id, records in self.reports.mounts.of(location_on(mount, task, types.Node())).items():
-            for name in (user.service for user in records[0].users if user.slot == task.slot):
-                other = self.services.get(self.service_ids.get(name, ""))
-                is_former = is_renamed(service, other) if other else is_of_stack(task.spec, name)
-                is_own = name == task.spec.name or (is_former and not self.home(task).node_id)
-                if is_own and allowed(task.spec.constraints, self.nodes[node_id]):
-                    yield node_id
+            for user in (user for user in records[0].users if user.slot == task.slot):
+                other = self.services.get(self.service_ids.get(user.service, ""))
+                is_former = is_renamed(service, other) if other else is_of_stack(task.spec, user.service)
+                if user.service == task.spec.name or (is_former and is_new):
+                    times[node_id] = max(times.get(node_id, 0), user.task_created_at.ToNanoseconds())
+        last = (node_id for node_id, time in times.items() if time == max(times.values()))
+        return [each for each in last if not is_new or allowed(task.spec.constraints, self.nodes[each])]
 
     def follow_task(self, old: types.Task | None, new: types.Task) -> None:
         if new.slot != 1 or not (old is None or is_wanted(new)) or not (binds := _binds(new)):

@@ -46,8 +46,8 @@ def protection_by_storage(homes: Homes, task: types.Task) -> Protection:
 
 def service_of(view: State | Transaction, task: types.Task) -> types.Service:
     """Return a task's service, or if that was removed, one with the task's spec."""
-    removed = types.Meta(id=task.service_id)
-    return view.peek(types.Service, task.service_id) or types.Service(meta=removed, spec=task.spec)
+    service = view.peek(types.Service, task.service_id)
+    return service or types.Service(meta=types.Meta(id=task.service_id), spec=task.spec)
 
 
 def is_stateful(view: State | Transaction, service: types.Service) -> bool:

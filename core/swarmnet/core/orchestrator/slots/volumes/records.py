@@ -48,7 +48,7 @@ class _Use(NamedTuple):
     mount: types.Mount
     storage: Storage
     writer: types.VolumeUser | None
-    """None for a job or a reader, which is only a guest."""
+    """None for a job or a reader."""
 
 
 def key_of(record: types.VolumeCopy) -> Key:
@@ -88,18 +88,19 @@ def _drop_departed_users(record: types.VolumeCopy, uses: Mapping[Key, Sequence[_
 
 
 def written_volumes(started: Iterable[Started]) -> set[Key]:
-    """Return the volumes on which a task has started that is more than a guest."""
+    """Return the volumes on which a task has started that is neither a job nor a reader."""
     return {Key(use.mount.source, e.is_container) for e in started for use in _uses(e) if use.writer}
 
 
 def _uses(started: Started) -> Iterator[_Use]:
     task, spec = started.task, started.task.spec
-    user = types.VolumeUser(service=spec.name, slot=task.slot, stateful=spec.stateful)
     for index, mount in enumerate(spec.mounts if task.service_id else ()):
         if mount.source:
-            is_guest = mount.read_only or is_job(spec)
+            user = types.VolumeUser(service=spec.name, slot=task.slot, stateful=spec.stateful)
+            if mount.type == types.MOUNT_TYPE_BIND and is_single_writer(spec):
+                user.task_created_at.CopyFrom(task.meta.created_at)  # tells which host has its newest files
             storage = started.storage.get(index, types.STORAGE_UNSPECIFIED)
-            yield _Use(mount, storage, None if is_guest else user)
+            yield _Use(mount, storage, None if mount.read_only or is_job(spec) else user)
 
 
 def _is_plain_volume(mount: types.Mount, storage: Storage) -> bool:
