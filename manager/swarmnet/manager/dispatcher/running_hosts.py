@@ -16,9 +16,10 @@ from typing import Final
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import HEARTBEATS_MISSED_DOWN
+from swarmnet.core.orchestrator.mounts import is_single_writer
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.slots.nodes import has_left, is_shutting_down
-from swarmnet.core.orchestrator.storage import writable_mounts
+from swarmnet.core.orchestrator.slots.volumes.protection import service_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.hostport import host_of
 from swarmnet.core.text.timestamps import duration
@@ -90,9 +91,7 @@ def _may_run_single_writer(transaction: Transaction, node: types.Node) -> bool:
         return False
     tasks = transaction.get_index(Placement).tasks_on(node.meta.id).values()
     # Scaling replaces no task, so only the service has the current number of replicas.
-    services = (transaction.peek(types.Service, e.service_id) for e in tasks if writable_mounts(e.spec))
-    specs = (each.spec for each in services if each is not None)
-    return any(each.mode == types.SERVICE_MODE_REPLICATED and each.replicas <= 1 for each in specs)
+    return any(is_single_writer(service_of(transaction, task).spec) for task in tasks if task.spec.mounts)
 
 
 def _with_own_address(transaction: Transaction, nodes: Sequence[types.Node]) -> list[types.Node]:

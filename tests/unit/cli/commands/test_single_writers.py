@@ -341,6 +341,17 @@ def test_writer_of_shared_storage_is_replaced_only_once_its_host_is_silent(share
     assert hosts_of(shared) == ["w1", "w2"]
 
 
+def test_service_that_is_created_again_waits_for_its_task_on_a_stopped_worker(shared):
+    shared.create("db", BIND)
+    shared.mark_down("w1", host_runs=True)
+    shared.run("service rm db")
+    shared.create("db", BIND)
+    assert hosts_of(shared) == ["w1"]
+    shared.mark_down("w1")
+    shared.wait(0)
+    assert hosts_of(shared) == ["w1", "w2"]
+
+
 @pytest.mark.parametrize("options", [f"{BIND} --stateful=false", f"{BIND} --replicas=2", f"{BIND},readonly"])
 def test_other_tasks_of_a_stopped_worker_are_replaced(shared, options):
     shared.create_on("w1", "db", options)

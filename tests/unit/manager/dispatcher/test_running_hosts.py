@@ -179,18 +179,27 @@ def test_host_that_announced_its_shutdown_is_not_flagged():
     [
         lambda state: local.report(state, "t", types.TASK_STATE_ORPHANED),
         lambda state: local.edit(state, types.Service, "svc-db", lambda s: setattr(s.spec, "replicas", 2)),
-        lambda state: local.remove(state, types.Service, "svc-db"),
+        lambda state: local.edit(
+            state, types.Service, "svc-db", lambda s: setattr(s.spec, "stateful", False)
+        ),
         lambda state: edit(state, OWN, address=ADDRESS),
         lambda state: local.edit(
             state, types.Node, W2, lambda n: set_node_message(n, "", types.ABSENCE_LEFT)
         ),
     ],
-    ids=["task ended", "scaled up", "service removed", "address taken", "node left"],
+    ids=["task ended", "scaled up", "opted out", "address taken", "node left"],
 )
 def test_flag_is_cleared_once_an_answer_does_not_matter(change):
     state = with_writer()
     found = history(state, until(NEVER), changes={40: lambda: change(state)})
     assert found == [(15, True), (pytest.approx(41, abs=1), False)]
+
+
+def test_flag_stays_for_the_task_of_a_removed_service():
+    """The service may be created again, as by `stack rm` and `stack deploy`."""
+    state = with_writer()
+    found = history(state, until(NEVER), changes={40: lambda: local.remove(state, types.Service, "svc-db")})
+    assert found == [(15, True)]
 
 
 def test_registration_clears_the_flag():
