@@ -50,6 +50,7 @@ def snapshot(swarm: Store) -> dict[str, Any]:
         document = {key: value for key, value in MessageToDict(message).items() if key not in _MANAGER_FIELDS}
         if isinstance(message, types.Service):
             document["spec"].pop("asGiven", None)
+            document.pop("stackFile", None)  # the gateway infers it, from requests in random order
             document["given"] = _without_zero_values(json.loads(message.spec.as_given or b"{}"))
         if isinstance(message, types.Network) and message.subnets[0].cidr.startswith(_ALLOCATED_PREFIX):
             del document["subnets"]
