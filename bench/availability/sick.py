@@ -147,7 +147,7 @@ def hang_mount(stage: Stage) -> Iterator[Figure]:
         return bool(set(stage.placement()) - {"w2"})
 
     case = "the only replica cannot be killed"
-    with stage.serving(["w2"], options, check=_ANSWERS):
+    with stage.serving(["w2"], f"{options} --stateful=false", check=_ANSWERS):
         with (
             _disk_fault(stage, Lab.freeze_disk, "outside"),
             stage.counting() as window,
