@@ -14,7 +14,7 @@ _SECONDS: Final = {
     10: ("connections drain", "connections inherit", "disk named", "node maintain"),
     12: ("first packet", "node drain", "service evict", "service roll", "block esp", "service forward"),
     15: ("service strand", "shutdown watched", "silent", "trial pacing", "trial placement"),
-    20: ("volume lose", "block", "node promote", "swarm restore", "renumber"),
+    20: ("node retire", "volume lose", "block", "node promote", "swarm restore", "renumber"),
     25: ("swarm restore-late", "connections judge", "task hang", "drain beside", "drain twice"),
     40: ("disk fill", "fence", "service hopeless"),
     70: ("loss named", "table fill", "node abandon", "unblock esp"),

@@ -162,6 +162,7 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
     others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire, overlap, hand_over
     others += (repair_alone,) * (not model.setup.emulated)
     others += tuple(dice.sample(volume_drills.DRILLS, dice.randint(1, 2)))
-    others += volume_drills.move_without_copies, volume_drills.keep_quorum
+    on_stores = volume_drills.lose_writer if dice.chance(0.7) else volume_drills.move_without_copies
+    others += on_stores, volume_drills.keep_quorum
     others += tuple(sick_drills.choose(dice, model))
     return [*early, *((dice.randrange(rounds), each) for each in others)]

@@ -95,9 +95,12 @@ INVARIANTS: Final = (
     flows.pings_follow_rules,
     cluster.roots_are_replaced,
     cluster.version_follows_the_oldest_node,
+    cluster.new_default_is_announced,
     cluster.restores_return_to_the_backup,
     slots.tasks_restart_only_without_a_leader,
     slots.restarts_reach_the_managers,
+    slots.single_writers_keep_their_data,
+    slots.single_writers_write_alone,
     slots.successors_wait,
     slots.commands_keep_the_quorum,
     slots.slots_find_their_data,
@@ -133,6 +136,7 @@ class Episode:
             swarm.stores.mount_everywhere()
         if plan.setup.soak:
             hosts.prepare(swarm)
+        swarm.stores.link_everywhere()
         if plan.setup.unable:
             hosts.hide_cgroups(swarm, UNABLE_HOST)
         self.evidence = Evidence(swarm, Observer(swarm), Wire(), random.Random(str(plan)))
@@ -173,6 +177,7 @@ class Episode:
             self._perform(f"readdress {host}")
         self.swarm.model = Model(self.swarm.model.setup)
         self.swarm.journal.clear()
+        self.swarm.stores.clear()
         self.swarm.placement = self.swarm.settle()
         self._begin_round()
 

@@ -67,6 +67,7 @@ _BUSY_ENTRIES: Final = (0, 5000, 10_000, 10_000, 30_000)
 """With the last, a lab has about 200,000 entries in the kernel's one hash table."""
 _DISPLACING: Final = (
     *volume_drills.DRILLS,
+    volume_drills.lose_writer,
     volume_drills.move_without_copies,
     volume_drills.keep_quorum,
     *restart_drills.DRILLS,

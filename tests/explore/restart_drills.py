@@ -77,7 +77,7 @@ def _create(dice: Dice, model: Model, name: str, host: str, policy: str) -> Iter
         " --mode=global",
         single,
         f"{single} --stateful",
-        f"{single} --stateful {mount(new_volume(model))}",
+        f"{single} {mount(new_volume(model))}",
     )
     shape, words = dice.pick(shapes), f"--check-often --allow-from=* --update-parallelism=0{policy}"
     if dice.chance(0.7):

@@ -43,7 +43,9 @@ def break_worker(dice: Dice, model: Model) -> Iterator[str]:
     """Change services before and after the managers learn of a worker's disk, and finish a job there."""
     host, job, name = _worker(dice, model), dice.pick(JOBS), dice.pick(SERVICES)
     data = mount(new_volume(model))
-    shape = dice.pick(["--restart-condition=none", "--update-order=start-first", data, f"--stateful {data}"])
+    shape = dice.pick(
+        ["--restart-condition=none", "--update-order=start-first", data, f"--no-stateful {data}"]
+    )
     yield from (
         *_job(model, job, host),
         *_resident(dice, model, name, host, f"--check-port {shape}"),
@@ -74,8 +76,8 @@ def break_manager(dice: Dice, model: Model) -> Iterator[str]:
 def hang(dice: Dice, model: Model) -> Iterator[str]:
     """Make a replaceable and a stateful task unkillable."""
     host, (plain, stateful) = _worker(dice, model), dice.sample(SERVICES, 2)
-    data = f" {mount(new_volume(model))}" * dice.chance(0.5)
-    yield from _resident(dice, model, stateful, host, f"--check-often --stateful{data}")
+    words = dice.pick(["--stateful", mount(new_volume(model))])
+    yield from _resident(dice, model, stateful, host, f"--check-often {words}")
     yield from _resident(dice, model, plain, host, "--check-often")
     yield from [f"service update {plain} --replicas=3"] * dice.chance(0.5)
     yield from ("check", f"disk break {host} stalled", *["disk named"] * dice.chance(0.3))

@@ -15,7 +15,12 @@ pytestmark = [pytest.mark.explore, pytest.mark.timeout(1800)]
 PLANS = {each.stem: each for each in Path(__file__).with_name("plans").glob("*.txt")}
 COUNTED = {
     "router": ["first packets", "plaintext senders reported", "dead paths judged"],
-    "hosts": ["faults", "answers after a fixed address moved", "connections kept by heirs"],
+    "hosts": [
+        "faults",
+        "answers after a fixed address moved",
+        "connections kept by heirs",
+        "writers kept by running hosts",
+    ],
     "fallback": ["requests answered in UDP", "requests answered in returns to ESP", "dead paths judged"],
     "engine": [
         "faults",
@@ -33,11 +38,21 @@ COUNTED = {
         "unused copies found",
         "copies joined",
         "copies left behind",
+        "rejoined hosts' entries removed",
         "twins refused",
     ],
     "stores": [
         "starts on shared stores",
         "starts on bind stores",
+        "starts on filled stores",
+        "single writers' volumes judged",
+        "single writers' directories judged",
+        "empty directories rejected",
+        "ignored update orders reported",
+        "removals refused",
+        "waits after removals",
+        "slots moved by `empty`",
+        "slots moved by `copy`",
         "twins refused",
         "vanished volumes judged",
     ],
@@ -48,7 +63,14 @@ COUNTED = {
         "unhealthy tasks replaced",
         "probes beside unready tasks",
     ],
-    "cluster": ["daemons upgraded", "promotions", "root rotations", "restores", "copies chosen"],
+    "cluster": [
+        "daemons upgraded",
+        "promotions",
+        "root rotations",
+        "restores",
+        "copies chosen",
+        "new defaults announced",
+    ],
     "restarts": [
         "crashed tasks back without a leader",
         "unhealthy tasks back without a leader",

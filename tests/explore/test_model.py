@@ -102,6 +102,7 @@ def test_an_update_excuses_only_the_tasks_that_it_replaces(change, ended, excuse
 
 
 VOLUME = "--mount=source=data,target=/srv"
+MOVABLE = "--stateful=false"
 ON_W1 = "--constraint=node.hostname==w1"
 SILENCE = "partition w1 m1 both", "wait 30", "heal"
 ISOLATION = "partition m1 w1,w2 both", "wait 30", "heal"
@@ -130,6 +131,10 @@ def runs_of(name, host):
         ("--mode=global", SILENCE, False),
         ("--stateful", SILENCE, False),
         ("--stateful", REBOOT, True),
+        (VOLUME, SILENCE, False),
+        (f"{VOLUME} {MOVABLE}", SILENCE, True),
+        ("--store=shared1", SILENCE, False),
+        ("--store=shared1", ("partition w1 m1,w2 both", "wait 30", "heal"), True),
         ("", ("power-off m1", "wait 30", "boot m1"), False),
     ],
 )
@@ -141,21 +146,30 @@ def test_silence_excuses_only_a_task_that_can_be_replaced(options, lines, excuse
     ("options", "lines", "excused"),
     [
         ("", ["service update sa --force"], False),
-        ("", REBOOT, False),
-        ("", ISOLATION, False),
-        ("", ["node maintain w2"], False),
-        ("", ["wait 100", "node maintain w1"], False),
-        ("", ["node maintain w1"], True),
-        ("", ["service evict sa w1 label"], True),
-        ("", ["service evict sa w2 label"], False),
-        ("", ["service update sa --constraint-add=node.hostname!=w1"], True),
-        ("", SILENCE, True),
+        ("", ["node maintain w1"], False),
+        ("", ["service exclude sa w1"], False),
+        ("", SILENCE, False),
+        ("", ["node rejoin w1 evict"], False),
+        ("", ["node retire w1 sa drain empty"], True),
+        (MOVABLE, ["service update sa --force"], False),
+        (MOVABLE, REBOOT, False),
+        (MOVABLE, ISOLATION, False),
+        (MOVABLE, ["node maintain w2"], False),
+        (MOVABLE, ["wait 100", "node maintain w1"], False),
+        (MOVABLE, ["node maintain w1"], True),
+        (MOVABLE, ["service evict sa w1 label"], True),
+        (MOVABLE, ["service evict sa w2 label"], False),
+        (MOVABLE, ["service update sa --constraint-add=node.hostname!=w1"], True),
+        (MOVABLE, SILENCE, True),
+        (MOVABLE, ["node rejoin w1 evict"], True),
         ("--stateful", SILENCE, False),
         ("--stateful", ["node maintain w1 --force"], False),
-        ("--stateful", ["node rejoin w1 evict"], True),
+        ("--stateful", ["node rejoin w1 evict"], False),
         ("--stateful", ["node rejoin w1 return"], False),
         ("", ["shutdown w1", "wait 30", "boot w1"], False),
-        ("", ["power-off w1", "wait 30", "boot w1"], True),
+        ("", ["power-off w1", "wait 30", "boot w1"], False),
+        (MOVABLE, ["shutdown w1", "wait 30", "boot w1"], True),
+        (MOVABLE, ["power-off w1", "wait 30", "boot w1"], True),
         ("--replicas=2", ["shutdown w1", "wait 30", "boot w1"], True),
     ],
 )

@@ -30,7 +30,8 @@ NEW = Run("new", Slot("sb", 2, "1"), "w1", "w1", 99, ("old", "new"), volume="d",
         (f"service rm sa; service create sb {DATA}", True),
         (f"service rm sa; service create sb {DATA} --replicas=2", False),
         (f"service rm sa; service create sb {DATABASE} --constraint=node.hostname!=w1", False),
-        (f"service rm sa; kill w1 worker; service create sb {DATA}", False),
+        (f"service rm sa; kill w1 worker; service create sb {DATA} --stateful=false", False),
+        (f"service rm sa; kill w1 worker; service create sb {DATA}", True),
         (f"service rm sa; kill w1 worker; service create sb {DATABASE}", True),
         (f"kill w1 worker; service create sb {DATA},readonly", True),
         (f"service update sa --replicas=0; service create sb {DATA},readonly", True),
@@ -39,6 +40,13 @@ NEW = Run("new", Slot("sb", 2, "1"), "w1", "w1", 99, ("old", "new"), volume="d",
 def test_new_slot_must_find_the_copy_unless_it_may_start_elsewhere(lines, is_bound):
     round_ = rounds_of(f"service create sa {DATABASE}", lines.split("; "))[-1]
     assert copies.required_hosts(round_, NEW, [OLD]) == ({"w1"} if is_bound else set())
+
+
+def test_single_replicas_of_one_stack_file_get_one_copy():
+    entry = f"--network=name=n1 {DATA}"
+    round_ = rounds_of("network create n1", [f"stack deploy x {entry} y {entry}"])[-1]
+    first, second = (Slot(name, each.serial, "1") for name, each in round_.model.services.items())
+    assert copies.required_hosts(round_, replace(NEW, slot=second), [replace(OLD, slot=first)]) == {"w1"}
 
 
 @pytest.mark.parametrize(("lines", "twins"), [([], []), (["service rm sa"], [OLD])])
@@ -69,9 +77,12 @@ def test_restart_on_a_cut_off_node_does_not_move_the_slot_back():
     [
         ("check", "service update sa --replicas=4"),
         ("node promote w1", "settle"),
+        (f"service rm sa; service create sb {mount('e')}", "node update w1 --availability=drain"),
+        ("service rm sa; service create sb --store=bind1", "node update w1 --availability=drain"),
+        ("service create sb --store=bind1 --replicas=2", "service update sb --replicas=1"),
         ("service update sa --replicas=2", "node promote w1"),
         ("service rm sa; node update w1 --availability=drain", f"service create sb {DATABASE}"),
-        ("node rejoin w1 evict; check; service rm sa", f"service create sb {DATABASE}"),
+        ("node retire w1 sa remove empty; check; service rm sa", f"service create sb {DATABASE}"),
         ("swarm backup; service update sa --replicas=0; managers away; swarm restore m1", "check"),
     ],
 )

@@ -45,8 +45,16 @@ class AwaitSilence(Action):
     def perform(self, swarm: Swarm, hosts: str) -> dict[str, int]:
         from tests.explore.driver import absences, down_holders
 
-        absences.await_silence(swarm, set(hosts.split(",")))
-        return {"silences judged": 1} | down_holders.check_reports(swarm)
+        absences.await_silence(swarm, silent := set(hosts.split(",")))
+        model, tasks = swarm.model, (each for each in swarm.placement.endpoints if each.host in silent)
+        kept = sum(
+            service.is_single_writer and not service.stateful and model.surely_answers(each.host)
+            for each in tasks
+            if (service := model.services.get(each.owner))
+        )
+        return {"silences judged": 1, "writers kept by running hosts": kept} | down_holders.check_reports(
+            swarm
+        )
 
 
 def _silenced(model: Model, fault: Fault) -> set[str]:
@@ -58,12 +66,12 @@ def _silenced(model: Model, fault: Fault) -> set[str]:
 
 
 class Maintain(Action):
-    """`node maintain HOST [--force]` drains a worker until its stateful slots wait, and activates it."""
+    """`node maintain HOST [--force]` drains a worker until its slots with data wait, and activates it."""
 
     verb, weight, feature = "node maintain", 2.5, "drains"
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
-        require(any(each.volume or each.stateful for each in model.services.values()))
+        require(any(each.has_data or each.stateful for each in model.services.values()))
         yield f"{self.verb} {dice.pick(model.setup.workers)}{' --force' * dice.chance(0.3)}"
 
     def expect(self, model: Model, host: str, force: str = "") -> None:
@@ -80,7 +88,7 @@ class Maintain(Action):
 
 
 class Exclude(Action):
-    """`service exclude NAME HOST` bars a stateful service from a host until its slots there wait."""
+    """`service exclude NAME HOST` bars a pinned service from a host until its slots there wait."""
 
     verb, weight, feature = "service exclude", 1.5, "stateful"
 
@@ -88,12 +96,13 @@ class Exclude(Action):
         name = dice.pick(name for name, each in model.services.items() if each.is_pinned)
         yield f"{self.verb} {name} {dice.pick(model.setup.workers)}"
 
-    def expect(self, model: Model, name: str, _host: str) -> None:
+    def expect(self, model: Model, name: str, host: str) -> None:
         require(not model.faults and model.engine is EngineState.UP and name in model.services)
         require(model.services[name].is_pinned and not model.services[name].constraint)
         model.previous.pop(name, None)
         model.changes.edited.add(name)
         model.changes.replaced.add(name)
+        model.changes.barred.add((name, host))
 
     def perform(self, swarm: Swarm, name: str, host: str) -> None:
         from tests.explore.driver import absences

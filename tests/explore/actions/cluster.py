@@ -57,9 +57,11 @@ class Settle(Action):
         require_calm(model)
 
     def perform(self, swarm: Swarm) -> None:
-        from tests.explore.driver import requests
+        from tests.explore.driver import releases, requests
 
         requests.await_calm(swarm)
+        if swarm.model.setup.previous:  # the rules for single writers begin with the cluster version
+            releases.await_versions(swarm)
 
 
 class Promote(Action):
@@ -209,12 +211,12 @@ class Restore(Action):
 
     def _find_data(self, model: Model, name: str, saved: Service) -> None:
         """Leave a running slot on its copy. A stopped stateful one may need `volume choose`."""
-        if not saved.volume and not saved.stateful:
+        if not (saved.volume or saved.stateful or saved.is_pinned):
             return
         require((now := model.services.get(name)) and now.serial == saved.serial)
         require(saved.has_data and saved.replicas == 1 and now.replicas in (0, 1) and not saved.constraint)
         if saved.store:  # it starts wherever it fits, once it has stopped
-            require(now.stateful and not model.outdated)
+            require(now.stateful == saved.stateful and not model.outdated)
             return
         if not now.replicas:
             require(saved.stateful)

@@ -39,7 +39,7 @@ class SickenTask(CrashTask):
 
 
 def _overlaps(service: Service) -> bool:
-    return service.start_first and not service.has_host_port and not service.volume
+    return service.starts_first and not service.has_host_port and not service.volume
 
 
 class StallService(Action):

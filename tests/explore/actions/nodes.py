@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from tests.explore.actions.absences import Maintain
 from tests.explore.actions.action import Action, Dice, require_calm
 from tests.explore.actions.containers import ending
-from tests.explore.model.state import Model, host_address, require
+from tests.explore.model.state import Copies, Model, host_address, require
 
 if TYPE_CHECKING:
     from tests.explore.driver.swarm import Swarm
@@ -38,10 +39,15 @@ class SetAvailability(Action):
             model.changes.evicted.add(host)
 
 
+def _has_pinned_slots(model: Model) -> bool:
+    return any(each.is_pinned for each in model.services.values())
+
+
 class Rejoin(Action):
     """`node rejoin HOST leave|evict|return` takes a worker out of the swarm, and joins it again.
 
-    With `return`, it joins before its old entry is removed, so its stateful slots must keep their data.
+    Its slots with data must wait, and then continue on it. With `leave`, they must make `node rm` refuse the
+    node without --force. With `return`, it joins before its old entry is removed, which needs no --force.
     """
 
     verb, weight, feature = "node rejoin", 0.5, "drains"
@@ -55,7 +61,7 @@ class Rejoin(Action):
         require(not model.faults and host not in model.setup.manager_hosts)
         require(all(each.host != host for each in model.containers.values()))
         require((host, "worker") not in model.setup.spared)
-        if how == "return":
+        if how == "return" or _has_pinned_slots(model):  # an unstarted task's host would return without data
             require_calm(model)
         model.drained.pop(host, None)
         model.changes.rejoined.add(host)
@@ -63,20 +69,20 @@ class Rejoin(Action):
             model.changes.removed.add(host)
         model.changes.evicted.add(host)
 
-    def perform(self, swarm: Swarm, host: str, how: str) -> None:
+    def perform(self, swarm: Swarm, host: str, how: str) -> dict[str, int]:
+        from tests.explore.driver import retirements
+
         if how == "return":
             self._return(swarm, host)
-            return
-        if how == "evict":
-            swarm.command("node", "rm", "--force", host)
-            swarm.attempt("swarm", "leave", on=host)  # fails if the worker has learned of its removal
-        else:
-            swarm.command("swarm", "leave", on=host)
-            swarm.command("node", "rm", "--force", host)
+            return {"rejoined hosts' entries removed": 1}
+        if _has_pinned_slots(swarm.model):
+            swarm.settle()
+        counts = retirements.remove(swarm, host, leaves_first=how == "leave")
         self._join(swarm, host)
+        return counts
 
     def _return(self, swarm: Swarm, host: str) -> None:
-        from tests.explore.driver import volumes
+        from tests.explore.driver import retirements, volumes
 
         swarm.settle()
         (old,) = self._ids(swarm, host)
@@ -84,7 +90,7 @@ class Rejoin(Action):
             swarm.command("swarm", "leave", on=host)
             self._join(swarm, host)
             swarm.command("node", "update", "--accept-name", *self._ids(swarm, host) - {old})
-        swarm.command("node", "rm", "--force", old)
+        retirements.remove_former_entry(swarm, host, old)
 
     def _ids(self, swarm: Swarm, host: str) -> set[str]:
         rows = map(str.split, swarm.command("node", "ls", "--format={{.ID}} {{.Hostname}}").splitlines())
@@ -93,6 +99,46 @@ class Rejoin(Action):
     def _join(self, swarm: Swarm, host: str) -> None:
         token = swarm.command("swarm", "join-token", "-q", "worker").strip()
         swarm.command("swarm", "join", f"--token={token}", f"{host_address('m1')}:2378", on=host)
+
+
+class Retire(Rejoin):
+    """`node retire HOST NAME drain|remove HOW` sends a single writer elsewhere while it waits for the host.
+
+    HOW is `empty` or `copy` for `volume choose` with or without --empty, `rm` for `volume rm` after a drain,
+    or `refill` for a job that fills a volume after a removal, while the service is scaled to zero.
+    In the end, the host is an active worker again. A service whose task is elsewhere is skipped.
+    """
+
+    verb, weight = "node retire", 0  # `volume_drills.py` draws it
+
+    def expect(self, model: Model, host: str, name: str, absence: str, how: str) -> None:
+        require_calm(model)
+        require((service := model.services.get(name)) and service.is_pinned and service.replicas == 1)
+        require(absence in ("drain", "remove") and not (service.constraint or model.drained))
+        ways = ["empty", "copy"]
+        if service.volume:
+            require(model.volumes[service.volume] is Copies.ONE and len(model.users(service.volume)) == 1)
+            ways.append("rm" if absence == "drain" else "refill")
+        require(how in ways and not service.is_limited and not service.has_volume_per_slot)
+        if absence == "drain":
+            Maintain().expect(model, host)
+        else:
+            super().expect(model, host, "leave")
+        model.previous.pop(name, None)
+        model.changes.edited.add(name)
+        model.changes.relocated.add(name)
+
+    def perform(self, swarm: Swarm, host: str, name: str, absence: str, how: str) -> dict[str, int]:
+        from tests.explore.driver import retirements
+
+        if [each.host for each in swarm.settle().of(name)] != [host]:
+            return {}
+        counts = retirements.relocate(swarm, name, how, drains=absence == "drain")
+        if absence == "drain":
+            swarm.command("node", "update", host, "--availability=active")
+        else:
+            self._join(swarm, host)
+        return counts
 
 
 class Abandon(Rejoin):

@@ -72,9 +72,15 @@ def mount(volume: str) -> str:
 
 
 def draw_store(dice: Dice, model: Model, suffix: str = "") -> str:
-    """Return the option for new storage that holds no slot on a node."""
-    kind = "shared" if model.setup.has_fuse and dice.chance(0.65) else "bind"
+    """Return the option for new shared storage, or for a directory of each host."""
+    kind = "shared" if model.setup.has_fuse and dice.chance(0.4) else dice.pick(["bind", "filled"])
     return f"--store={kind}{model.serial + 1}{suffix}"
+
+
+def draw_stateful(dice: Dice, *, opts_out: bool = True) -> str:
+    """Return the option for a service with data. Half of them get none, as most users' services do."""
+    given = dice.pick(["--stateful", "--stateful=false"][: 1 + opts_out])
+    return given * dice.chance(0.5, "stateful")
 
 
 # Each aspect returns the options of `service update` that change it at random.
@@ -154,8 +160,10 @@ def _constraint(dice: Dice, model: Model, service: Service) -> str:
     return f"--constraint-add=node.hostname{dice.pick(['==', '!='])}{dice.pick(model.setup.workers)}"
 
 
-def _stateful(_dice: Dice, _model: Model, service: Service) -> str:
-    return "" if service.replicas is None else f"--{'no-' * service.stateful}stateful"
+def _stateful(dice: Dice, _model: Model, service: Service) -> str:
+    is_on = service.stateful or service.is_single_writer
+    option = dice.pick(["--no-stateful", "--stateful=false"]) if is_on else "--stateful"
+    return "" if service.replicas is None else option
 
 
 _ASPECTS: Final[dict[Callable[[Dice, Model, Service], str], tuple[float, str]]] = {
@@ -207,8 +215,8 @@ def _apply(service: Service, words: Sequence[str]) -> None:
 
 _SETTINGS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "mode": ("replicas", lambda value: None if value.startswith("global") else 1),
-    "stateful": ("stateful", lambda _: True),
-    "no-stateful": ("stateful", lambda _: False),
+    "stateful": ("stateful_option", lambda value: value != "false"),
+    "no-stateful": ("stateful_option", lambda _: False),
     "update-order": ("start_first", lambda value: value == "start-first"),
     "update-parallelism": ("parallelism", int),
     "limit-pids": ("is_limited", lambda _: True),
@@ -303,10 +311,10 @@ class CreateService(Action):
         words += ["--update-parallelism=0"] * dice.chance(0.7)
         if dice.chance(0.4, "volumes"):
             words.append(mount(dice.pick([new_volume(model), f"{new_volume(model)}-{SLOT}", *unused(model)])))
-            words += ["--stateful"] * bool(service.replicas and dice.chance(0.4, "stateful"))
+            words += draw_stateful(dice).split() * bool(service.replicas)
         elif dice.chance(0.25, "stores"):
             words.append(draw_store(dice, model))
-            words += ["--stateful"] * bool(service.replicas and dice.chance(0.5, "stateful"))
+            words += draw_stateful(dice).split() * bool(service.replicas)
         words += [f"--restart-{dice.pick(_RESTART_POLICIES)}"] * dice.chance(0.3, "restart limits")
         words += ["--update-order=start-first"] * (dice.chance(0.3) and "--stateful" not in words)
         yield " ".join([self.verb, name, *words]).replace("-add=", "=")

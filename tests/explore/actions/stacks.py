@@ -57,13 +57,15 @@ def _draw_entry(dice: Dice, model: Model, key: str) -> list[str]:
     }
     if dice.chance(0.3, "volumes"):
         drawn["--mount"] = mount(new_volume(model) + key).removeprefix("--mount=")
-        drawn["--stateful"] = "true" * dice.chance(0.6, "stateful")
     elif dice.chance(0.25, "stores"):
         drawn["--store"] = draw_store(dice, model, key).removeprefix("--store=")
-        drawn["--stateful"] = "true" * dice.chance(0.6, "stateful")
+    if drawn.keys() & _DATA_OPTIONS:
+        drawn["--stateful"] = dice.pick(["true", "false"]) * dice.chance(0.5, "stateful")
     if old := _entries(model.stack_file).get(key):
         changed = dice.sample(_OPTIONS, dice.randint(0, 2))
         drawn = dict(each.split("=", 1) for each in old) | {each: drawn[each] for each in changed}
+        if dice.chance(0.2):  # without its label, a single writer must keep its data all the same
+            drawn.pop("--stateful", None)
     return [key, *(f"{option}={value}" for option, value in drawn.items() if value)]
 
 
@@ -104,7 +106,7 @@ def _expect_service(model: Model, key: str, given: Sequence[str]) -> None:
     words += f"--label=com.docker.stack.namespace={STACK}", "--check-port", "--update-parallelism=0"
     new = new_service(model.copy(), words)
     require(len(new.networks) == 1 and all(each == Port(each.target) for each in new.ports.values()))
-    require(SLOT not in new.volume and not new.readonly and (new.has_data or not new.stateful))
+    require(SLOT not in new.volume and not new.readonly and (new.has_data or new.stateful_option is None))
     if (old := model.services.get(name)) is None:
         CreateService().expect(model, name, *words)
         return

@@ -68,6 +68,7 @@ class RollService(Action):
         service = model.services[name]
         require(not service.dnsrr and not service.has_host_port)
         checked = replace(service, start_first=True, checks_port=True, checks_often=False)
+        require(checked.starts_first)
         _store(model, name, replace(checked, forced=model.next_serial()))
 
     def perform(self, swarm: Swarm, name: str) -> dict[str, int]:

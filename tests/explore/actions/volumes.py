@@ -91,7 +91,7 @@ class Crowd(Action):
 
     def expect(self, model: Model, name: str) -> None:
         require_calm(model)
-        require((service := model.services.get(name)) and service.is_pinned)
+        require((service := model.services.get(name)) and service.stateful_option and service.volume)
         require(not service.has_volume_per_slot)
         UpdateService().expect(model, name, f"--replicas={len(model.eligible(service))}")
         model.previous.pop(name, None)
@@ -126,7 +126,7 @@ class Namesake(Action):
         require_calm(model)
         require(model.setup.engine and model.engine is EngineState.UP and not model.outdated)
         require((service := model.services.get(name)) and service.is_pinned and service.has_volume_per_slot)
-        require(service.replicas == 1 and ENGINE_HOST in model.eligible(service))
+        require(service.stateful_option and service.replicas == 1 and ENGINE_HOST in model.eligible(service))
         require(name not in model.previous and service.restart_limit is None)  # a crash would pause an update
         model.changes.lost_tasks[name] += 1
         model.crashes[service.serial] += 1

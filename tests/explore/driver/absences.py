@@ -35,7 +35,8 @@ def await_silence(swarm: Swarm, silent: set[str]) -> None:
 
 def _miscounts(swarm: Swarm, name: str, silent: set[str]) -> Iterator[str]:
     service, hosts = swarm.model.services[name], [each.host for each in swarm.placement.of(name)]
-    wanted = running_during_silence(swarm.model, service, hosts, silent)
+    if (wanted := running_during_silence(swarm.model, service, hosts, silent)) is None:
+        return
     alive = [e for e in swarm.journal.alive() if e.slot.service == name and e.host not in silent]
     if len(alive) != wanted:
         yield f"{name} has {len(alive)} processes on the other hosts, not {wanted}"
@@ -45,10 +46,21 @@ def _miscounts(swarm: Swarm, name: str, silent: set[str]) -> Iterator[str]:
     if (out := swarm.command("service", "ps", "--format={{.CurrentState}}", name)).count("Running") != wanted:
         yield f"{name} has {wanted} reachable tasks, but `service ps` says: {out}"
     if wanted < (service.replicas or 0):
-        if not (result := swarm.attempt("status")).status or name not in result.out:
-            yield f"{name} lacks tasks, but `status` says: {result.out}"
-        for host in silent.intersection(hosts) if service.stateful else ():
-            yield from _missing_advice(swarm, name, host)
+        yield from unreported(swarm, name)
+        for host in silent.intersection(hosts):
+            if service.stateful:
+                yield from _missing_advice(swarm, name, host)
+            elif service.is_single_writer and swarm.model.surely_answers(host):
+                yield from [f"{name} may still run, but `service ps` says: {out}"] * (
+                    "Unreachable" not in out
+                )
+            elif service.is_pinned and swarm.model.is_unreachable(host) and len(silent) == 1:
+                yield from _missing_advice(swarm, name, host)
+
+
+def unreported(swarm: Swarm, name: str) -> Iterator[str]:
+    if not (result := swarm.attempt("status")).status or name not in result.out:
+        yield f"{name} lacks tasks, but `status` says: {result.out}"
 
 
 def drain(swarm: Swarm, host: str, *, force: bool) -> None:
@@ -87,5 +99,6 @@ def _await_advice(swarm: Swarm, before: Placement, host: str, names: Iterable[st
 def _missing_advice(swarm: Swarm, name: str, host: str) -> Iterator[str]:
     tasks = swarm.api.ListTasks(control.ListTasksRequest()).tasks
     messages = [e.message for e in tasks if e.spec.name == name and e.state <= types.TASK_STATE_RUNNING]
-    if not any(host in each and "node rm" in each for each in messages):
-        yield f"{name} does not say how to give up {host}: {messages}"
+    if not any(host in each and ("node rm" in each or "volume choose" in each) for each in messages):
+        yield f"{name} does not say how to go on without {host}: {messages}"
+    yield from unreported(swarm, name)

@@ -34,7 +34,7 @@ def _commands(swarm: Swarm, name: str) -> Iterator[tuple[str, str]]:
     """Yield each command, and a word that its error must have."""
     yield f"service scale -d {name}=2", "address"
     for option in ("--replicas=2", "--update-order=start-first", "--rollback-order=start-first"):
-        is_excluded = swarm.model.services[name].stateful and option.endswith("start-first")
+        is_excluded = swarm.model.services[name].stateful_option and option.endswith("start-first")
         yield f"service update -d {name} {option}", "stateful" if is_excluded else "address"
     for address, network in swarm.model.services[name].fixed.items():
         wanted = f"name={network},{address_field(address)}"

@@ -15,6 +15,7 @@ from tests.explore.model.state import DATA_FOLDER, Service
 
 _RECORDER: Final = Path(__file__).with_name("recorder.py").read_text()
 _HARDENING: Final = ("--cap-drop=ALL", "--cap-add=CHOWN", "--cap-add=DAC_OVERRIDE")
+_NO_VOLUME: Final = "-"
 JOB: Final = "os._exit(len(journal.recv(1)))"
 """The program of a job, which completes or fails when the journal tells it to."""
 
@@ -35,21 +36,21 @@ class Journal:
         self._finished: set[int] = set()
         self._stores: dict[int, str] = {}
         self.removed: set[Copy] = set()
-        """The copies that the operator has removed."""
+        """The copies that the operator has removed, and that no task has used since."""
         self.given_up: set[Run] = set()
-        """The last runs on copies that then vanished, and were replaced by empty ones."""
+        """The last runs on copies that the operator then removed, or replaced by empty ones."""
         threading.Thread(target=self._serve, daemon=True).start()
 
     def task_arguments(self, name: str, service: Service, program: str) -> list[str]:
         """Return the end of a `service create` command whose tasks report here, and then run the program."""
         self._stores[service.serial] = service.store
-        data = f"{DATA_FOLDER}/writers {'ro' if service.readonly else 'rw'} {service.volume}"
+        data = f"{DATA_FOLDER}/writers {'ro' if service.readonly else 'rw'} {service.volume or _NO_VOLUME}"
         return [
             self.mount,
             *(_HARDENING if service.serial % 2 else ()),
             f"--env=SLOT={name} {service.serial} {{{{.Task.Slot}}}}",
             "--env=NODE={{.Node.Hostname}} {{.Node.ID}}",
-            f"--env=DATA={data if service.volume else ''}",
+            f"--env=DATA={data if service.has_data and not service.has_shared_store else ''}",
             f"--env=SLOW_STOP={'1' if service.has_data or service.stateful else ''}",
             *("host", "/usr/bin/python3", "-ISc", _RECORDER + program),
         ]
@@ -112,8 +113,8 @@ class Journal:
 
     def _add(self, sock: socket.socket, task: str, *words: str) -> None:
         name, serial, number, host, node, *data = words
-        volume, *writers = data or [""]
-        slot = Slot(name, int(serial), number)
+        volume, *writers = data or [_NO_VOLUME]
+        slot, volume = Slot(name, int(serial), number), "" if volume == _NO_VOLUME else volume
         with self._lock:
             self._close_ended()
             beside = tuple(each for each in self._open if each.slot == slot)
@@ -124,6 +125,7 @@ class Journal:
             if store := self._stores.get(slot.serial, ""):
                 users = (e for e in self._open if e.store == store and ("shared" in store or e.host == host))
                 run = replace(run, store=store, store_sharers=tuple(users))
+            self.removed.discard(run.copy)
             self._runs.append(run)
             self._open[run] = sock
             self._release_jobs()

@@ -1,4 +1,4 @@
-"""The start of every task's program: it adds its ID to its volume, and reports the content to the journal.
+"""The start of every task's program: it adds its ID to its storage, and reports the content to the journal.
 
 The connection stays open, so the journal sees the process end, however that happens.
 Tasks get this text as an argument, followed by server.py or by a job's wait.

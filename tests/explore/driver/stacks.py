@@ -53,7 +53,7 @@ def _entry(swarm: Swarm, name: str, service: Service) -> dict[str, object]:
     mount = fields(dict(given)["mount"].removesuffix(",readonly"))
     check = {option.removeprefix("health-").replace("-", "_"): value for option, value in options(PORT_CHECK)}
     sources = ["/" * each[0].isalpha() + each for each in sorted(service.allow_from)]
-    labels = {"swarmnet.allow-from": sources, "swarmnet.stateful": service.stateful}
+    labels = {"swarmnet.allow-from": sources, "swarmnet.stateful": service.stateful_option}
     data = {"type": "volume", "source": service.volume, "target": DATA_FOLDER}
     data |= swarm.stores.mount(service)
     return {
@@ -66,7 +66,7 @@ def _entry(swarm: Swarm, name: str, service: Service) -> dict[str, object]:
         "healthcheck": {"test": check.pop("cmd"), **check},
         "deploy": {
             "replicas": service.replicas,
-            "labels": {key: value for key, value in labels.items() if value},
+            "labels": {key: value for key, value in labels.items() if value not in (None, [])},
             "placement": {"constraints": [f"node.labels.{name}!=barred"]},
             "restart_policy": {"delay": "1s"},
             "update_config": {"parallelism": service.parallelism, "monitor": "1s"},

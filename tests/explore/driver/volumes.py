@@ -128,7 +128,7 @@ def meet_namesakes(swarm: Swarm, name: str) -> None:
 
 @contextmanager
 def resuming(swarm: Swarm, host: str) -> Iterator[None]:
-    """Wait until each stateful slot with data on the host has a new process there."""
+    """Wait until each slot that waits for the host's data has a new process there."""
     pinned = [name for name, each in swarm.model.services.items() if each.is_pinned]
     old = [each for each in swarm.journal.alive() if each.host == host and each.slot.service in pinned]
     yield
@@ -143,10 +143,10 @@ def resuming(swarm: Swarm, host: str) -> Iterator[None]:
 def vacate(swarm: Swarm, host: str, *command: str) -> None:
     """Drain or promote a settled node. The command must name what stays behind, and what stops."""
     wanted = [
-        run.name if service.stateful else run.volume
+        run.name if service.is_pinned else run.volume
         for run in swarm.journal.alive()
         if run.host == host and run.writes and (service := swarm.model.services[run.slot.service]).replicas
-        if service.stateful or swarm.model.fits_elsewhere(service, host)
+        if service.is_pinned or (run.volume and swarm.model.fits_elsewhere(service, host))
     ]
     text = swarm.transcript(*command)
     missing = [f"`{' '.join(command)}` does not name {e}: {text}" for e in wanted if not names(text, e)]
@@ -154,11 +154,16 @@ def vacate(swarm: Swarm, host: str, *command: str) -> None:
 
 
 def check_warning(swarm: Swarm, service: Service, output: str) -> dict[str, int]:
-    """Check that the creation of a second writer, also by start-first, has warned of its volume."""
-    if not service.volume or service.readonly or service.has_volume_per_slot or swarm.model.outdated:
+    """Check that the creation of a service has warned of a second writer, or that start-first is ignored."""
+    if not service.volume or service.readonly or swarm.model.outdated:
         return {}
+    if service.start_first and service.stateful:
+        missing = [f"no warning that it is updated stop-first: {output}"] * (not names(output, "stop-first"))
+        require_none("ignored_update_orders_are_reported", missing)
+        return {"ignored update orders reported": 1}
     others = [each for each in swarm.model.users(service.volume).values() if not each.joins_writer]
-    if service.replicas != 1 or not (service.start_first or any(each.replicas for each in others)):
+    has_second = service.start_first or any(each.replicas for each in others)
+    if service.replicas != 1 or service.has_volume_per_slot or not has_second:
         return {}
     has_warned = names(output, "second writer", service.volume)
     missing = [f"no warning of a second writer of {service.volume}: {output}"] * (not has_warned)

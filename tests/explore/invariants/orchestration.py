@@ -10,6 +10,7 @@ from tests.explore.driver.waits import epochs, keys
 from tests.explore.invariants.evidence import Evidence
 from tests.explore.model.causes import Life
 from tests.explore.model.sickness import had_sick_disk
+from tests.explore.model.writers import may_be_rejected
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -44,6 +45,12 @@ def tasks_do_not_fail(evidence: Evidence) -> Iterator[str]:
     evidence.failed_tasks = {each.meta.id for each in failed}
     new = {e.meta.id: e for e in failed if e.service_id and e.node_id in hosts and e.meta.id not in seen}
     new = {id_: e for id_, e in new.items() if not (e.host_fault and had_sick_disk(round_, hosts[e.node_id]))}
+    runs = evidence.swarm.journal.runs()
+    for id_, task in list(new.items()):
+        is_rejected = task.state == types.TASK_STATE_REJECTED and task.host_fault
+        if is_rejected and may_be_rejected(round_, task.spec.name, hosts[task.node_id], runs):
+            evidence.counts["empty directories rejected"] += 1
+            del new[id_]
     lives = [round_.lives.get(id_) or Life(id_, e.spec.name, hosts[e.node_id]) for id_, e in new.items()]
     for life in round_.unexcused_failures(lives):
         yield f"{life.owner}.{new[life.id].slot} failed on {life.host}: {new[life.id].message}"

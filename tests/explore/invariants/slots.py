@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from math import inf
 
 from tests.explore.invariants.evidence import Evidence
+from tests.explore.model import writers
 from tests.explore.model.excuses import NEWS_S
 from tests.explore.model.quorum import most_empty_slots
 from tests.explore.model.restarts import restart_mistake
@@ -52,6 +53,23 @@ def successors_wait(evidence: Evidence) -> Iterator[str]:
         yield from (f"{run} started while {each} ran" for each in forbidden_overlaps(evidence.round, run))
 
 
+def single_writers_keep_their_data(evidence: Evidence) -> Iterator[str]:
+    """A single replica starts without its data only after `volume choose`, `volume rm` or an opt-out."""
+    for each in _successions(evidence):
+        if writers.must_keep_data(each, evidence.swarm.journal.given_up):
+            evidence.counts[f"single writers' {'volumes' if each.new.volume else 'directories'} judged"] += 1
+            if writers.lacks_data(each):
+                yield f"{each.new} started without the data of {each.old}"
+
+
+def single_writers_write_alone(evidence: Evidence) -> Iterator[str]:
+    """No two tasks of a single writer run at once while their hosts are known to run."""
+    for run in _new_runs(evidence):
+        if (others := writers.second_writers(evidence.round, run)) is not None:
+            evidence.counts["starts of single writers"] += 1
+            yield from (f"{run} started while {each} wrote" for each in others)
+
+
 def commands_keep_the_quorum(evidence: Evidence) -> Iterator[str]:
     """Drains and updates together empty at most --update-parallelism slots of a stateful service."""
     round_ = evidence.round
@@ -65,7 +83,8 @@ def commands_keep_the_quorum(evidence: Evidence) -> Iterator[str]:
 def slots_find_their_data(evidence: Evidence) -> Iterator[str]:
     """A slot stays with its newest data while that node can run it, so it never drifts back either."""
     for each in (each for each in _successions(evidence) if each.new.writes):
-        evidence.counts["moves from data" if each.leaves_data else "returns to data"] += 1
+        what = "data" if each.new.volume else "directories"
+        evidence.counts[f"{'moves from' if each.leaves_data else 'returns to'} {what}"] += 1
         if each.leaves_data and not each.may_move():
             yield f"{each.new} left the data of {each.old}"
 
@@ -73,8 +92,9 @@ def slots_find_their_data(evidence: Evidence) -> Iterator[str]:
 def moves_are_reported(evidence: Evidence) -> Iterator[str]:
     """A move has an event, and `service ps` names the volume unless another slot has used it."""
     model, swarm = evidence.round.model, evidence.swarm
-    for move in (each for each in _successions(evidence) if each.leaves_data):
-        name = move.new.slot.service
+    for move in (each for each in _successions(evidence) if each.leaves_data and each.new.volume):
+        if (name := move.new.slot.service) in model.changes.relocated:
+            continue
         has_events = not (model.setup.loses_events or model.changes.restores)
         if has_events and not any(name in each.reported_moves for each in move.rounds):
             yield f"no event says that {move.new} left the data of {move.old}"

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from tests.explore.model.history import Round
 from tests.explore.model.slots import Copy, Run, specs
 from tests.explore.model.state import Model
+from tests.explore.model.volumes import share_in_stack
 
 
 def by_copy(runs: Iterable[Run]) -> dict[Copy, list[Run]]:
@@ -41,7 +42,8 @@ def required_hosts(round_: Round, run: Run, earlier: Sequence[Run]) -> set[str]:
     ]
     writers = [each for each in others if not each.joins_writer]
     is_disturbed = bool(changes.faults or changes.emptied or changes.barred)
-    if all(each.joins_writer for _, each in states) and writers:
+    joins = all(each.joins_writer or share_in_stack(one, each.volume) for one, each in states)
+    if joins and writers:
         in_use = {e.slot: e.host for e in writes if e.slot.serial in {one.serial for one in writers}}
         waits = all(each.stateful for each in writers)
         return hosts.intersection(in_use.values()) if waits or not is_disturbed else set()
@@ -76,8 +78,9 @@ def store_twins(round_: Round, run: Run) -> list[Run]:
 
 
 def remembered(model: Model, alive: Iterable[Run]) -> list[Run]:
-    """Return the replicas that their copies must name. Without --stateful, the lowest stands for all."""
-    writers = [e for e in alive if e.writes and e.slot.service in model.services and e.slot.number != e.node]
+    """Return the replicas that their copies must name. If not stateful, the lowest stands for all."""
+    replicas = (e for e in alive if e.slot.service in model.services and e.slot.number != e.node)
+    writers = [each for each in replicas if each.volume and each.writes]
     lowest = {(e.copy, e.slot.service): e for e in sorted(writers, key=lambda e: -int(e.slot.number))}
     return [e for e in writers if model.services[e.slot.service].stateful or e in lowest.values()]
 

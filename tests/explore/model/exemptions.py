@@ -36,6 +36,9 @@ EXEMPTIONS: Final = {
     "invariants.flows.flows_are_kept": "A restore, eviction, power loss, flush or kill may lose flows.",
     # Tasks and volumes
     "model.history._had_to_end": "A task may be replaced once its node may be down.",
+    "model.slots.may_move": "A restore or a sick disk may move a slot to another host's full directory.",
+    "model.writers.second_writers": "After a restore, a slot on a store may start beside its newer task.",
+    "model.writers.may_be_rejected": "A slot may try empty directories while its host's disk is sick.",
     "model.slots.may_repeat_job": "A job may run again if its result was lost before a check.",
     "model.quorum.most_empty_slots": "After a worker's fault or a restore, any number of slots may be empty.",
     "model.copies.required_hosts": "After a fault or a restore, a new slot may miss a copy.",

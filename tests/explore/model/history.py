@@ -163,9 +163,9 @@ class Round:
         """Report whether the host was down, and another could take over a task of the service or job."""
         for model in self.models if host in self.down else ():
             service = model.workloads.get(name)
-            if service and self.model.awaits_boot(service, host):
+            if service and model.protects(service) and self.model.surely_answers(host):
                 continue
-            if service and service.replicas is not None and not service.stateful:
+            if service and service.replicas is not None and not model.is_stateful(service):
                 others = set(model.eligible(service)) - {host}
                 holds_ports = (
                     service.has_host_port and model.changes.spares(name) and not model.changes.rebooted

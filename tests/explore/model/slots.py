@@ -36,7 +36,7 @@ class Run:
     """The node's ID, which changes when the host joins again."""
     started: float
     writers: tuple[str, ...] = ()
-    """The tasks of any service whose data it found in its volume, in the order of their writes."""
+    """The tasks of any service whose data it found in its volume or host's directory, in their order."""
     beside: tuple[Run, ...] = ()
     """The processes of the slot that were alive when it started."""
     other_slots: int = 0
@@ -82,17 +82,21 @@ class Succession:
         return self.old.host != self.new.host and self.new.writes
 
     def may_move(self) -> bool:
-        """Report whether the old run's node was removed, or was down or unfit for a movable slot."""
-        host = self.old.host
-        if any(host in model.changes.removed for model, _ in self.specs()):
-            return True
+        """Report whether the operator moved the slot, or its node was down or unfit for a movable one."""
+        host, name = self.old.host, self.new.slot.service
         outages = [each.model for each in self.rounds if host in each.down]
-        return any(
-            not all(each.awaits_boot(service, host) for each in outages)
-            or _may_be_unfit(model, self.new.slot.service, host)
-            for model, service in self.specs()
-            if not service.stateful
-        )
+        for model, service in self.specs():
+            changes, is_protected = model.changes, model.protects(service)
+            if name in changes.relocated or (service.store and (changes.restores or not is_protected)):
+                return True
+            if service.is_pinned and (service.stateful_option or is_protected):
+                continue
+            is_lost = any(not (is_protected and each.surely_answers(host)) for each in outages)
+            has_shut_down = service.replicas == 1 and host in changes.shutdowns
+            is_sick = service.store and any(each.disk and each.host == host for each in changes.faults)
+            if is_lost or has_shut_down or is_sick or _may_be_unfit(model, name, host):
+                return True
+        return False
 
     def may_repeat_job(self) -> bool:
         """Report whether the old run, or its result, was lost before a check had seen the job complete."""
@@ -146,17 +150,17 @@ def _may_be_outdated(run: Run, rounds: Sequence[Round]) -> bool:
 def forbidden_overlaps(round_: Round, run: Run) -> list[Run]:
     """Return the runs that had to end before this one started."""
     states = list(specs(round_, run))
-    if all(service.stateful for _, service in states):
-        given_up = {host for model, _ in states for host in model.changes.removed}
+    if all(model.is_stateful(service) for model, service in states):
+        given_up = {host for model, e in states if not e.is_pinned for host in model.changes.removed}
         return [e for e in run.beside if e.node == run.node or given_up.isdisjoint({e.host, run.host})]
-    if any(service.start_first for _, service in states):
+    if any(each.start_first if model.outdated else each.starts_first for model, each in states):
         return []
     return [each for each in run.beside if each.node == run.node]
 
 
 def eviction_mistake(service: Service, run: Run) -> str:
     """Return the rule that was broken when this run took over from an evicted task of a sound service."""
-    if service.start_first:
+    if service.starts_first:
         return "" if run.beside else "started after the old task had ended, despite start-first"
     if run.beside:
         return "started beside the old task, despite stop-first"
@@ -170,16 +174,24 @@ def serves_throughout(service: Service, hosts: Sequence[str], leaving: str, *, m
     """Report whether no request may fail while the tasks on one of `hosts` move, or else stop."""
     if service.replicas and not service.checks_port:
         return False  # a new task gets requests before it listens
-    return bool(set(hosts) - {leaving}) or (moves and (service.start_first or len(hosts) > 1))
+    return bool(set(hosts) - {leaving}) or (moves and (service.starts_first or len(hosts) > 1))
 
 
-def running_during_silence(model: Model, service: Service, hosts: Sequence[str], silent: set[str]) -> int:
-    """Return how many tasks count as running once workers are silent. Before, the tasks were on `hosts`."""
-    others = set(model.eligible(service)) - silent
+def running_during_silence(
+    model: Model, service: Service, hosts: Sequence[str], silent: set[str]
+) -> int | None:
+    """Return how many tasks count as running once workers are silent. Before, the tasks were on `hosts`.
+
+    Return None if that depends on a probe whose result the model does not know.
+    """
+    others, lost = set(model.eligible(service)) - silent, silent.intersection(hosts)
     if service.replicas is None:
         return len(others)
     runs_once = service.has_data or service.fixed
-    waits = service.stateful or all(model.awaits_boot(service, each) for each in silent)
+    waits = service.stateful or service.is_pinned
+    waits |= service.is_single_writer and all(map(model.surely_answers, lost))
     if waits or not others or (runs_once and model.setup.isolates_manager(silent)):
         return sum(each not in silent for each in hosts)
+    if service.is_single_writer and not all(map(model.is_unreachable, lost)):
+        return None
     return min(service.replicas, len(others)) if service.has_host_port else service.replicas

@@ -187,11 +187,16 @@ class Service:
     volume: str = ""
     """The name of the local volume at DATA_FOLDER."""
     store: str = ""
-    """Instead of a volume: `bindN` for a directory of each host, or `sharedN` for a shared one."""
+    """Instead of a volume: `sharedN` for a shared directory, and `bindN` or `filledN` for one of each host.
+
+    A `bindN` is empty at first, and a `filledN` has a file on every host.
+    """
     readonly: bool = False
     is_job: bool = False
-    stateful: bool = False
+    stateful_option: bool | None = None
+    """False for an opt-out, and None without the option."""
     start_first: bool = False
+    """True if the spec asks for that order; see `starts_first`."""
     parallelism: int = 1
     checks_port: bool = False
     """True if a health check keeps requests from a task that does not listen yet."""
@@ -213,9 +218,34 @@ class Service:
         return any(each.host_mode for each in self.ports.values())
 
     @property
+    def is_single_writer(self) -> bool:
+        """True for at most one replica that writes to any storage, and has not opted out."""
+        writes = self.has_data and not (self.readonly or self.is_job)
+        return writes and self.replicas in (0, 1) and self.stateful_option is not False
+
+    @property
+    def stateful(self) -> bool:
+        """True if the service is stateful once no daemon is outdated; see `Model.is_stateful`."""
+        return bool(self.stateful_option or (self.is_single_writer and self.volume))
+
+    @property
+    def keeps_directory(self) -> bool:
+        """True if the slot stays with a directory of its host while it can run there."""
+        return self.is_single_writer and bool(self.store) and not self.has_shared_store
+
+    @property
+    def needs_directory(self) -> bool:
+        """True if the other hosts' directories are empty too, so that their workers reject the slot."""
+        return self.keeps_directory and self.store.startswith("bind")
+
+    @property
+    def starts_first(self) -> bool:
+        return self.start_first and not (self.stateful or self.keeps_directory)
+
+    @property
     def is_pinned(self) -> bool:
         """True if each slot waits for the node that has its data."""
-        return self.stateful and bool(self.volume)
+        return (self.stateful and bool(self.volume)) or self.needs_directory
 
     @property
     def has_data(self) -> bool:
@@ -332,6 +362,8 @@ class Changes:
     removed: set[str] = field(default_factory=set)
     """The workers that the operator gave up with `node rm`."""
     rejoined: set[str] = field(default_factory=set)
+    relocated: set[str] = field(default_factory=set)
+    """The services that the operator has sent away from their copy."""
     rebooted: set[str] = field(default_factory=set)
     shutdowns: dict[str, bool] = field(default_factory=dict)
     """The hosts that shut down in order, and whether the leader is sure to know that."""
@@ -414,6 +446,8 @@ class Model:
     upgraded: set[tuple[str, str]] = field(default_factory=set)
     volumes: dict[str, Copies] = field(default_factory=dict)
     """All volumes that were ever mounted. They outlive services and restores."""
+    directories: set[str] = field(default_factory=set)
+    """All stores that were ever mounted."""
     undecided: set[str] = field(default_factory=set)
     """The services that may wait for `volume choose`."""
     exhausted: set[str] = field(default_factory=set)
@@ -443,10 +477,31 @@ class Model:
     def users(self, volume: str) -> dict[str, Service]:
         return {name: each for name, each in self.workloads.items() if each.volume == volume}
 
-    def awaits_boot(self, service: Service, host: str) -> bool:
-        """Report whether even a slot that is not stateful stays with its data while the host is down."""
-        is_announced = self.changes.shutdowns.get(host) and len(self.changes.faults) == 1
-        return bool(is_announced and service.volume and service.replicas == 1)
+    def is_stateful(self, service: Service) -> bool:
+        """Report whether the service is stateful now. Before cluster version 0.9, that takes the option."""
+        return bool(service.stateful_option) if self.outdated else service.stateful
+
+    def protects(self, service: Service) -> bool:
+        """Report whether the rules for single writers apply to the service."""
+        return service.is_single_writer and not self.outdated
+
+    def surely_answers(self, host: str) -> bool:
+        """Report whether the leader or another worker has reached the host throughout the round."""
+        managers, faults = set(self.setup.manager_hosts), self.changes.faults
+        if all(each.daemon for each in faults):
+            return True
+        has_witness = set(self.with_keys()) - self.changes.evicted - managers - {host}
+        return bool(has_witness) and all(
+            (each.host, each.daemon) == (host, "worker")
+            or (each.kind is Kind.CUT and {each.host, *each.others} - managers == {host})
+            for each in faults
+        )
+
+    def is_unreachable(self, host: str) -> bool:
+        """Report whether no other host reaches this one now."""
+        others = set(self.setup.hosts) - {host}
+        is_cut_off = all(any(each.separates(host, other) for each in self.faults) for other in others)
+        return is_cut_off or Fault(Kind.OFF, host) in self.faults
 
     def running_jobs(self) -> list[str]:
         return [each for each in self.jobs if each not in self.finished]
@@ -554,10 +609,12 @@ class Model:
                 require(self.changes.spares(name) and not self.changes.rebooted)
         for each in self.workloads.values():
             self.changes.reached.update(product(self.eligible(each), each.networks))
-            require(not (each.stateful and each.start_first))
+            require(not (each.stateful_option and each.start_first))
+            require(not (each.stateful_option is False and self.outdated))  # 0.8.0 does not store it
             require(not (each.store and each.volume) and (self.setup.has_fuse or not each.has_shared_store))
             require(not (each.is_limited and each.replicas is None))  # one task could stay pending
-            require(not (each.is_pinned and each.has_host_port))  # two slots may have their data on one node
+            # Two slots may have their data on one node.
+            require(not (each.is_pinned and each.has_host_port) or each.is_single_writer)
             in_mesh = any(not port.host_mode for port in each.ports.values())
             require(self.eligible(each) and set(each.networks) <= set(self.networks))
             require(not each.has_host_port or self.task_count(each) <= len(self.eligible(each)))
