@@ -34,15 +34,21 @@ def _codes(code):
             yield from _codes(each)
 
 
+def _compile(module, tree, name, line):
+    codes = _codes(compile(tree, module.__file__, "exec"))
+    return next(each for each in codes if (each.co_firstlineno, each.co_name) == (line, name))
+
+
 def _replace_function(module, tree, line):
     members = (each for top in tree.body for each in (top.body if isinstance(top, ast.ClassDef) else [top]))
     node = next(each for each in members if each.end_lineno >= line)
-    codes = _codes(compile(tree, module.__file__, "exec"))
-    code = next(each for each in codes if (each.co_firstlineno, each.co_name) == (line, node.name))
-    found = module
+    code, found = _compile(module, tree, node.name, line), module
     for name in code.co_qualname.split("."):
         found = vars(found)[name]
     function = inspect.unwrap(getattr(found, "fget", None) or getattr(found, "func", found))
+    if function.__code__.co_flags & ~code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
+        node.body += ast.parse("if False: yield").body  # a generator stays one without its last yield
+        code = _compile(module, tree, node.name, line)
     function.__code__ = code.replace(co_freevars=function.__code__.co_freevars)
     function.__defaults__ = tuple(_evaluate(module, each) for each in node.args.defaults)
     keywords = zip(node.args.kwonlyargs, node.args.kw_defaults, strict=True)
