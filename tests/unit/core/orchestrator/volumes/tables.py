@@ -303,7 +303,7 @@ class Swarm:
         self._put(task)
 
     def _task(self, slot, state=types.TASK_STATE_PENDING, words=()):
-        """Return a slot's next task, which may be `waiting` for its data, `chosen=NODE`, `empty`, and so on."""
+        """Return a slot's next task, with options such as `waiting` for its data, `chosen=w1` or `empty`."""
         name, number = _slot(slot)
         task = slot_task(self.service(name), number)
         task.meta.id, task.state, task.desired_state = f"t{self.state.index}", state, types.TASK_STATE_RUNNING

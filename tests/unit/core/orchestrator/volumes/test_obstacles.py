@@ -61,7 +61,7 @@ create db data; ran db w1; lose w1 data             -> waits: gone
         update db opt-out                           -> starts
     create restore data job                         -> warns: second writer
         ran restore w1; lose w1 data                -> warns: second writer
-        run restore w1; lose w1 data; stop restore  -> warns: second writer
+        run restore w1; lose w1 data; stop restore  -> starts
         update db replicas=0                        -> starts
 create db data; ran db w1; update db replicas=0; volume_rm w1 data; update db replicas=1 -> starts
 create db data-{node}; ran db w1; lose w1 data-w1   -> waits: gone
