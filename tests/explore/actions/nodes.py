@@ -105,7 +105,7 @@ class Retire(Rejoin):
     """`node retire HOST NAME drain|remove HOW` sends a single writer elsewhere while it waits for the host.
 
     HOW is `empty` or `copy` for `volume choose` with or without --empty, `rm` for `volume rm` after a drain,
-    or `refill` for a job that fills a volume after a removal, while the service is scaled to zero.
+    or `refill` for a job that fills a volume after a removal. The last two scale the service to zero first.
     In the end, the host is an active worker again. A service whose task is elsewhere is skipped.
     """
 

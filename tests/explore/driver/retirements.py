@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from tests.explore.driver import absences, volumes, waits
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.swarm import Swarm
-from tests.explore.driver.visitor import is_running, tasks_of, visitor
+from tests.explore.driver.visitor import tasks_of, visitor
 from tests.explore.model import writers
 from tests.explore.model.slots import Run
 from tests.explore.model.state import DATA_FOLDER
@@ -97,18 +98,17 @@ def relocate(swarm: Swarm, name: str, how: str, *, drains: bool) -> dict[str, in
         _fill(swarm, run, other)
     if drains:
         absences.drain(swarm, run.host, force=False)
-        _await_end(swarm, run)
     else:
         counts |= remove(swarm, run.host, leaves_first=True)
     if how in ("empty", "rm"):
         swarm.journal.given_up.add(run)
     if how == "rm":
-        swarm.command("volume", "rm", f"--node={run.host}", data)
-        swarm.journal.removed.add(run.copy)
+        with _scaled_to_zero(swarm, name):  # a copy that a slot waits for counts as in use
+            swarm.command("volume", "rm", f"--node={run.host}", data)
+            swarm.journal.removed.add(run.copy)
     elif how == "refill":
-        swarm.command("service", "scale", "-d", f"{name}=0")
-        _fill(swarm, run, other)
-        swarm.command("service", "scale", "-d", f"{name}=1")
+        with _scaled_to_zero(swarm, name):
+            _fill(swarm, run, other)
     else:
         if how == "copy" and run.store:
             swarm.stores.fill(other, run.store, run.writers)
@@ -119,14 +119,16 @@ def relocate(swarm: Swarm, name: str, how: str, *, drains: bool) -> dict[str, in
     return counts
 
 
-def _await_end(swarm: Swarm, run: Run) -> None:
-    """Wait until the task is listed as ended, which follows the end of its process."""
+@contextmanager
+def _scaled_to_zero(swarm: Swarm, name: str) -> Iterator[None]:
+    def remaining() -> list[str]:
+        tasks = (each for each in tasks_of(swarm, name) if each.state <= types.TASK_STATE_RUNNING)
+        return [f"{name} still has the task {each.meta.id}" for each in tasks]
 
-    def running() -> list[str]:
-        tasks = (each for each in tasks_of(swarm, run.slot.service) if each.meta.id == run.task)
-        return [f"{run} is still listed as running" for each in tasks if is_running(each)]
-
-    waits.until_none(swarm, "evictions_end", running)
+    swarm.command("service", "scale", "-d", f"{name}=0")
+    waits.until_none(swarm, "swarm_settles", remaining)
+    yield
+    swarm.command("service", "scale", "-d", f"{name}=1")
 
 
 def _fill(swarm: Swarm, run: Run, host: str) -> None:
