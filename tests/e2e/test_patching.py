@@ -62,7 +62,7 @@ def deploy(swarm, folder):
         swarm.ask(f"image load --all {folder / name}")
     swarm.ask("network create net")
     create("web", "--replicas 3 host busybox httpd -f -p 80")
-    create("db", f"--stateful --mount source=db,target=/var/lib/postgresql/data {STARTING} postgres")
+    create("db", f"--mount source=db,target=/var/lib/postgresql/data {STARTING} postgres")
     cli(swarm, "exec db.1 psql -U postgres -c 'create table starts (id uuid)'")
     check = f"--health-cmd 'test -e /run/ready' {STARTING}"
     create("app", f"--replicas 3 {check} --stop-signal TERM postgres", APP)
@@ -106,6 +106,6 @@ def test_recipe_keeps_all_data_and_a_quorum_and_fails_no_request(tmp_path):
         for slot in (1, 2, 3):
             assert "green" in swarm.ask(f"exec etcd.{slot} etcdctl --command-timeout 1m get colour")
         for service in ("db", "etcd", "files"):
-            assert ("Stateful" in swarm.ask(f"service inspect --pretty {service}")) == (service != "files")
+            assert "Stateful" in swarm.ask(f"service inspect --pretty {service}")
         assert set(swarm.ask("service logs --raw client").removeprefix(requests).splitlines()) == {"ok"}
         assert nodes_of(swarm, "web") == HOSTS
