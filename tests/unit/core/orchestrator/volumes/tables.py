@@ -231,6 +231,7 @@ class Swarm:
         """Choose a node for a slot that has no task."""
         task, service = self._task(slot), deepcopy(self.service(_slot(slot)[0]))
         last = self.state.get_index(Homes).last_task_id(task)
+        del service.chosen_copies[:]
         service.chosen_copies.add(slot=task.slot, node_id=node, after_task_id=last)
         self._put(service)
 

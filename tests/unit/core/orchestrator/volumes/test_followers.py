@@ -21,9 +21,11 @@ create db data; run db w2
         update dump on=!w2                          -> none
         update db opt-out                           -> prefers w2
         recover w1 w2 w3                            -> only w2
+        stop db; down w2; rejoin w2                 -> only w2
     create reader data:ro; ran reader w1            -> only w2
 create db data; ran db w2; rm db; create dump data:ro job -> only w2
     create pg data; ran pg w3; queue dump           -> only w3
+        update pg replicas=0                        -> only w3
     create pg data; queue dump                      -> only w2
 create db data-{node}; run db w2; create dump data-{node}:ro job -> only w2
 
@@ -45,6 +47,7 @@ create db data; create log logs; run db w1
             update dump on=!w1                      -> prefers w2
 create web data replicas=2; ran web w2; ran web.2 w1; create dump data:ro job -> prefers w1, w2
     update web replicas=0 opt-out                   -> prefers w2
+    ran web w1; ran web w3; update web replicas=1 opt-out -> prefers w3
 
 # After a recovery, only an operator can tell which of a slot's copies is the newer.
 create db data; ran db w1; backup; ran db w2; recover w1 w2 w3
