@@ -169,6 +169,8 @@ def _cure(service: str, new_tasks: list[types.Task], node: types.Node) -> str:
     if any(map(has_crashed, new_tasks)):
         return failure_advice(service, crashed=True)
     activate = f"swarmnet node update --availability active {shlex.quote(node.meta.id)}"
+    if reason_of(new_tasks[-1]) == types.TASK_REASON_VOLUME:
+        return f"It waits for its data, and starts again after `{activate}`."
     return f"It starts again once another node can take it, or after `{activate}`."
 
 

@@ -3622,27 +3622,31 @@ Global___Service: _TypeAlias = Service  # noqa: Y015
 
 @_typing.final
 class ChosenCopy(_message.Message):
-    """The node whose copy an operator chose for a slot that was scaled away."""
+    """The node whose copy an operator chose for a slot that was scaled away, or that was removed with the slot's data."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SLOT_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     AFTER_TASK_ID_FIELD_NUMBER: _builtins.int
+    IMPLIED_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     node_id: _builtins.str
     after_task_id: _builtins.str
     """the slot's last task, if any; the choice ends with the next"""
+    implied: _builtins.bool
+    """it was made for another service of the stack, which shares the copy. Since 0.9.0"""
     def __init__(
         self,
         *,
         slot: _builtins.int = ...,
         node_id: _builtins.str = ...,
         after_task_id: _builtins.str = ...,
+        implied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_task_id", b"after_task_id", "node_id", b"node_id", "slot", b"slot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_task_id", b"after_task_id", "implied", b"implied", "node_id", b"node_id", "slot", b"slot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -221,6 +221,26 @@ def test_renamed_service_waits_for_its_former_name_and_takes_its_data(swarm):
     assert hosts_of(swarm, "s_pg") == ["w3"]
 
 
+@pytest.mark.parametrize("event", ["node update --availability=drain w1", "node rm --force w1"])
+def test_choice_for_one_service_of_a_stack_takes_along_those_that_share_its_copy(swarm, event):
+    swarm.deploy("db", "cron", labels={})
+    swarm.run(event)
+    swarm.hosts["w1"].processes.clear()
+    swarm.run("volume choose --empty --node=w3 s_data s_db.1")
+    assert swarm.running_on("s_db") == swarm.running_on("s_cron") == ["w3"]
+
+
+@pytest.mark.parametrize(("second", "nodes"), [("s_db.1", ["w3", "w3"]), ("s_cron.1", ["w2", "w3"])])
+def test_later_choice_replaces_an_implied_one_but_not_the_operators(swarm, second, nodes):
+    swarm.deploy("db", "cron", labels={})
+    swarm.run("service scale -d s_db=0 s_cron=0")
+    for node, slot in ("w2", "s_db.1"), ("w3", second):
+        swarm.give(node, name="s_data")
+        swarm.run(f"volume choose --node={node} s_data {slot}")
+    swarm.run("service scale -d s_db=1 s_cron=1")
+    assert swarm.running_on("s_db") + swarm.running_on("s_cron") == nodes
+
+
 def test_stack_starts_afresh_once_its_volume_is_removed(swarm):
     swarm.deploy("db", labels={})
     swarm.run("service rm s_db")
@@ -298,11 +318,12 @@ def test_slot_does_not_return_to_an_older_copy_when_its_node_is_removed(swarm):
     assert swarm.running_on("db") == []
 
 
-def test_service_that_was_created_again_waits_for_the_data_of_a_removed_node(swarm):
-    swarm.create("db", WRITE)
+@own_data
+def test_service_that_was_created_again_waits_for_the_data_of_a_removed_node(swarm, mount):
+    swarm.create("db", mount)
     swarm.run("service rm db")
     swarm.mark_down("w1")
-    swarm.create("db", WRITE)
+    swarm.create("db", mount)
     swarm.run("node rm w1", statuses=(1,))
     swarm.run("node rm --force w1")
     assert swarm.running_on("db") == []

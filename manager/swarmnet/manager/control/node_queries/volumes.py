@@ -65,7 +65,7 @@ class VolumeHandlers(HandlerGroup):
         if volume.tasks:
             raise InUse(
                 f"volume {volume.name} is in use by {', '.join(volume.tasks)}",
-                hint="Remove the service or its mount first, or move its tasks to other nodes.",
+                hint="Scale the service to zero, or remove it or its mount first.",
             )
         if volume.containers:
             raise InUse(

@@ -234,7 +234,7 @@ class Copies:
             is_active = home is None or task.slot <= service.spec.replicas or slot in copy.writers
             # A single replica's former siblings are not stateful.
             stateful = service.spec.stateful or (task.slot == 1 and is_stateful(self._transaction, service))
-            is_certain = home is None or self._homes.is_certain(home)
+            is_certain = home is None or self._homes.is_certain(home, slot.service)
             copy.writers[slot] = Writer(service, stateful, is_active, is_certain)
 
 

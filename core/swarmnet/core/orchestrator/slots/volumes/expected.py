@@ -30,20 +30,20 @@ def _expected_in(pending: PendingTask, mount: types.Mount, node: types.Node) -> 
     copy = pending.copies.named(name).get(node_id) if mount.source in pending.written else None
     last = copy.records if copy and name in pending.last_volumes(node) else ()
 
+    # It had files on another node, or a job was to restore them here.
+    own = [each for each in pending.directories if each.source == mount.source]
+    has_moved = any(each.has_files for each in own) and all(each.node_id != node_id for each in own)
+    has_files = has_moved or bool(copy and not copy.users and pending.has_lost_its_node)
+
     # It has written to shared storage, or to a disk of this node. There, local files can only be a copy.
     by_node = pending.homes.reports.mounts.of(location_on(mount, pending.task, node))
     here = [e for e in by_node.get(node_id, ()) if e.storage in (_DISK, _SHARED)]
     shared = [e for records in by_node.values() for e in records if e.storage == _SHARED]
-    if is_written_by(pending.spec, [*here, *shared, *(each for each in last if each.storage == _DISK)]):
-        return types.ExpectedData(mounted=True, mounted_here=is_written_by(pending.spec, here))
-
-    # It had files on another node, or a job was to restore them here.
-    own = [each for each in pending.directories if each.source == mount.source]
-    has_moved = any(each.has_files for each in own) and all(each.node_id != node_id for each in own)
-    if has_moved or (copy and not copy.users and pending.has_lost_its_node):
-        return types.ExpectedData(has_files=True)
+    mounted = is_written_by(pending.spec, [*here, *shared, *(e for e in last if e.storage == _DISK)])
     has_data = copy and any(record.users for record in last) and copy.is_mountable_by(pending.task.spec)
-    return types.ExpectedData() if has_data else None
+    expected = types.ExpectedData(mounted=mounted, mounted_here=is_written_by(pending.spec, here))
+    expected.has_files = has_files
+    return expected if mounted or has_files or has_data else None
 
 
 def rejection_on(in_slot: Sequence[types.Task], node: types.Node | None) -> types.Task | None:

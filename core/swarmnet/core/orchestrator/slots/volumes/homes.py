@@ -120,16 +120,11 @@ class Homes:
     def own_part(self, task: types.Task) -> types.Task:
         """Return the task without the named volumes that its slot's worker has found to be shared."""
         node = self._node(next((home.node_id for home in self._known(task)), task.node_id))
-        shared = [
-            mount
-            for mount in local_mounts(task.spec)
-            if not self.reports.holds_slots(name_on(mount.source, task, node), node.meta.id)
-        ]
-        if not shared:
-            return task
-        part = copy_of(task)
-        del part.spec.mounts[:]
-        part.spec.mounts.extend(mount for mount in task.spec.mounts if mount not in shared)
+        names = ((mount, name_on(mount.source, task, node)) for mount in local_mounts(task.spec))
+        shared = [mount for mount, name in names if not self.reports.holds_slots(name, node.meta.id)]
+        part = copy_of(task) if shared else task
+        for mount in shared:
+            part.spec.mounts.remove(mount)
         return part
 
     def is_tied(self, task: types.Task) -> bool:
@@ -145,9 +140,11 @@ class Homes:
         for service_id, slot in self._residents.of(name):
             yield self._services[service_id], slot, self._homes[service_id][slot][0]
 
-    def is_certain(self, home: Home) -> bool:
+    def is_certain(self, home: Home, service: str) -> bool:
         """Report whether a slot cannot have moved on from its home without the managers' knowledge."""
-        return not home.recovered or any(e in home.volumes for e in self._node(home.node_id).recovered_in_use)
+        in_use = (name for name in home.volumes if name in self._node(home.node_id).recovered_in_use)
+        users = (user for name in in_use for user in self._recorded(name, home.node_id))
+        return not home.recovered or any(user.service == service for user in users)
 
     def left_by(self, name: str, node_id: str) -> set[SlotName]:
         """Return the slots that used a copy, and have continued on another."""
@@ -155,13 +152,13 @@ class Homes:
             return set()
         left = set(self._left.get(node_id, {}).get(name, ()))
         if before := self._left_before.get(node_id, {}).get(name):
-            homes = [home for service, _, home in self.residents(name) if not is_job(service.spec)]
-            if homes and all(each.node_id != node_id and self.is_certain(each) for each in homes):
+            homes = [(home, e.spec.name) for e, _, home in self.residents(name) if not is_job(e.spec)]
+            if homes and all(each.node_id != node_id and self.is_certain(each, of) for each, of in homes):
                 left |= before
         for user in self._recorded(name, node_id):
             known = self._homes.get(self._service_ids.get(user.service, ""), {}).get(user.slot, ())
             home = next((each for each in known[:1] if name in each.volumes), None)
-            if home is None or home.node_id == node_id or not self.is_certain(home):
+            if home is None or home.node_id == node_id or not self.is_certain(home, user.service):
                 continue
             # The home may be this host's entry from before it joined again.
             there = self._nodes.get(home.node_id)

@@ -6,7 +6,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_single
 from swarmnet.core.orchestrator.slots.volumes import followers, outcomes, unused
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
-from swarmnet.core.orchestrator.slots.volumes.names import name_on
+from swarmnet.core.orchestrator.slots.volumes.names import depends_on_node, name_on
 from swarmnet.core.orchestrator.slots.volumes.outcomes import Blocked, Found, list_nodes, moving_advice
 from swarmnet.core.orchestrator.slots.volumes.pending import PendingTask
 from swarmnet.core.orchestrator.slots.volumes.recovery import moved_to
@@ -18,17 +18,22 @@ def locate(pending: PendingTask) -> Found | Blocked:
     # A global slot, or an operator's choice, leaves nothing to search for.
     if given := pending.transaction.peek(types.Node, pending.task.node_id or pending.chosen_node_id):
         return Found([given], is_required=True)
-    if pending.directories and not pending.written:
-        return _find_directories(pending)
     if pending.has_lost_its_node:
         return _find_after_removal(pending)
+    has_run = pending.homes.directories.home(pending.task).node_id
+    if pending.directories and (not pending.written or (has_run and not pending.uses_last_volumes)):
+        return _find_directories(pending)
     found = _find_volumes(pending) if pending.written or pending.read else Found()
     return found or unused.start_fresh(pending)
 
 
 def data_only_on(pending: PendingTask, node: types.Node) -> list[str]:
     """Return the volumes or directories of a protected slot whose current copy only this node has."""
-    nodes = found.nodes if isinstance(found := locate(pending), Found) else filter(None, [pending.home_node])
+    if isinstance(found := locate(pending), Found):
+        nodes = list(found.nodes)
+    else:  # any of the copies among which it cannot decide may be the current one
+        nodes = [copy.node for copy in found.choices or () if pending.slot in copy.users]
+        nodes += filter(None, [pending.home_node])
     others = (copy for copy in unused.unused_copies(pending) if copy.node.meta.id != node.meta.id)
     if all(e.meta.id != node.meta.id for e in nodes) or any(_is_current(pending, copy) for copy in others):
         return []
@@ -47,8 +52,8 @@ def _find_volumes(pending: PendingTask) -> Found | Blocked | None:
         return joined
 
     # An existing slot returns to its copy, unless it may have moved on before a recovery.
-    if home is not None and pending.home is not None and pending.uses_last_volumes:
-        is_certain = pending.is_follower or pending.homes.is_certain(pending.home)
+    if home is not None and pending.uses_last_volumes:
+        is_certain = pending.is_follower or not pending.may_have_moved
         return at_home if is_certain else _find_after_recovery(pending, home)
 
     # The tasks of a parallel job would all crowd onto one unused copy.
@@ -84,7 +89,8 @@ def _find_after_removal(pending: PendingTask) -> Found | Blocked:
         current = [copy for copy in copies if not (copy.users or copy.left_by or copy.is_foreign)]
     if len({copy.node.meta.id for copy in current}) == 1:
         return Found([current[0].node], is_required=True)
-    name = name_on(min(pending.written), pending.task, types.Node())
+    source = min(pending.written)
+    name = "VOLUME" if depends_on_node(source) else name_on(source, pending.task, types.Node())
     others = f", and there are copies on {list_nodes(copy.node for copy in copies)}" if copies else ""
     reason = f"the node that had volume {name} was removed{others}"
     return Blocked(f"{reason}. {moving_advice(pending.slot, name)}", copies)
@@ -92,8 +98,9 @@ def _find_after_removal(pending: PendingTask) -> Found | Blocked:
 
 def _is_current(pending: PendingTask, copy: Copy) -> bool:
     """Report whether a copy away from home has a slot's newest data. A recovery forgets which were left."""
-    may_be_older = pending.home and pending.home.recovered and copy.node.HasField("recovered_at")
-    return pending.slot in copy.users and (not may_be_older or copy.name in copy.node.recovered_in_use)
+    ran_at_recovery = pending.may_have_moved and copy.name in copy.node.recovered_in_use
+    is_credible = ran_at_recovery or not copy.node.HasField("recovered_at")
+    return pending.slot in copy.users and is_credible and copy.node != pending.home_node
 
 
 def _find_directories(pending: PendingTask) -> Found:

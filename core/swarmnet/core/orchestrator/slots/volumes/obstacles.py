@@ -263,7 +263,8 @@ def _other_directory(use: _Use) -> _Findings:
         for copy in (e for e in copies.values() if not e.may_be_shared and use.node.meta.id not in copies):
             if any(is_stateful and user.slot == use.slot.slot for user, is_stateful in copy.recorded.items()):
                 node_ids.add(copy.node.meta.id)
-    if node_ids and not use.mount.read_only and use.node.meta.id not in node_ids:
+    is_copied = pending.chosen_node_id and not pending.task.accepts_empty
+    if node_ids and not (use.mount.read_only or is_copied) and use.node.meta.id not in node_ids:
         yield f"gets node {use.node.hostname}'s own {use.title}, without the data in another node's"
 
 

@@ -84,22 +84,28 @@ class PendingTask:
         return not volumes_on(self.task, self.home_node or types.Node()).keys().isdisjoint(self.home.volumes)
 
     @property
+    def may_have_moved(self) -> bool:
+        """True if its home dates from before a recovery, and was not running it then."""
+        return self.home is not None and not self.homes.is_certain(self.home, self.slot.service)
+
+    @property
     def has_lost_its_node(self) -> bool:
         """True if the node with a stateful slot's current copy was removed."""
-        if not (self.written and self.is_protected(Protection.STATEFUL)):
-            return False
-        node_id = self.home.node_id if self.home and self.uses_last_volumes else self._stored_choice
-        return bool(node_id) and not self.transaction.peek(types.Node, node_id) and self.has_new_rules
+        home_id = self.home.node_id if self.home and self.uses_last_volumes else ""
+        node_ids = filter(None, (home_id, self.stored_choice.node_id))
+        is_removed = any(self.transaction.peek(types.Node, each) is None for each in node_ids)
+        is_writer = bool(self.written) and self.is_protected(Protection.STATEFUL)
+        return is_removed and is_writer and self.has_new_rules
 
     @cached_property
-    def _stored_choice(self) -> str:
+    def stored_choice(self) -> types.ChosenCopy:
         current, choices = (self.task.slot, self.homes.last_task_id(self.task)), self.service.chosen_copies
-        return next((each.node_id for each in choices if (each.slot, each.after_task_id) == current), "")
+        return next((e for e in choices if (e.slot, e.after_task_id) == current), types.ChosenCopy())
 
     @cached_property
     def early_choice(self) -> str:
         """The id of the node that was chosen while the slot was scaled away, until a task has used it."""
-        node = self.transaction.peek(types.Node, self._stored_choice)
+        node = self.transaction.peek(types.Node, self.stored_choice.node_id)
         if node is None or not allowed(self.task.spec.constraints, node):
             return ""
         return node.meta.id if self.directories or any(self.copies.on(self.task, node)) else ""

@@ -31,7 +31,7 @@ def await_recovery(pending: PendingTask) -> Blocked | None:
         return None
     if _follows_doubtful_copy(pending):
         copies = pending.allowed(pending.copies.of(pending.task))
-    elif _may_have_moved(pending, was_running=bool(found)):
+    elif _is_in_doubt(pending, was_running=bool(found)):
         unreported = [node for node in unreported if not is_lost(node) or _waits_for_lost(pending, node)]
         copies = pending.allowed(unused_copies(pending))
     else:
@@ -55,18 +55,21 @@ def _follows_doubtful_copy(pending: PendingTask) -> bool:
     return any(slot != pending.slot and each.is_stateful and not each.is_certain for slot, each in writers)
 
 
-def _may_have_moved(pending: PendingTask, *, was_running: bool) -> bool:
+def _is_in_doubt(pending: PendingTask, *, was_running: bool) -> bool:
     """Report whether a node that has not reported could have the slot's newest data, or its task."""
+    home = pending.home_node if pending.uses_last_volumes else None
     has_volumes = bool(pending.written or pending.read)
-    if has_volumes and pending.is_stateful and (pending.home_node is None or not pending.uses_last_volumes):
+    if has_volumes and home is None and pending.is_stateful:
         return True
-    if pending.is_follower or not has_volumes:  # no volume of its own says where it is
-        is_settled = bool(pending.directories) and not pending.homes.directories.home(pending.task).recovered
-        is_writer = pending.is_protected(Protection.STAYS) and bool(writable_mounts(pending.spec))
-        return is_writer and not (was_running or is_settled)
-    if pending.home is None or pending.home_node is None or not pending.uses_last_volumes:
-        return False
-    return not pending.homes.is_certain(pending.home) and moved_to(pending, pending.home_node) is None
+    if has_volumes and not pending.is_follower:
+        return home is not None and pending.may_have_moved and moved_to(pending, home) is None
+
+    # No volume of its own says where it is. A new service may yet turn out to have a directory.
+    known, mounts = pending.homes.directories.home(pending.task), writable_mounts(pending.spec)
+    if not known.node_id and any(mount.type == types.MOUNT_TYPE_BIND for mount in mounts):
+        return pending.is_protected(Protection.ONE_WRITER) and not was_running
+    is_settled = was_running or (bool(pending.directories) and not known.recovered)
+    return bool(mounts) and pending.is_protected(Protection.STAYS) and not is_settled
 
 
 def _waits_for_lost(pending: PendingTask, node: types.Node) -> bool:

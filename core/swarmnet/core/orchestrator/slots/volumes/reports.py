@@ -53,16 +53,10 @@ class Reports:
 
     def holds_slots(self, name: str, node_id: str) -> bool:
         """Report whether a volume is the node's own. Until it has said, the other nodes' word counts."""
-        if self.missing.on(name, node_id):
-            return True
-        if records := list(filter(_is_telling, self.copies.on(name, node_id))):
-            return any(holds_slot(each.storage) for each in records)
-        has_record = False
-        for record in filter(_is_telling, chain.from_iterable(self.copies.of(name).values())):
-            if holds_slot(record.storage):
-                return True
-            has_record = True
-        return not has_record
+        here = list(filter(_is_telling, self.copies.on(name, node_id)))
+        records = here or filter(_is_telling, chain.from_iterable(self.copies.of(name).values()))
+        verdicts = (holds_slot(record.storage) for record in records)
+        return bool(self.missing.on(name, node_id)) or next(verdicts, True) or any(verdicts)
 
     def replace(self, node_id: str, old: types.VolumeReport, new: types.VolumeReport) -> set[str]:
         """Replace a node's report, and return the names of the volumes that it no longer has."""
