@@ -25,8 +25,12 @@ create db /srv                                      -> none
         update db /other /srv                       -> /srv on w1
         update db /srv/                             -> /srv/ on w1
         update db on=w2                             -> /srv on w1
+        # A host that joins again has the directory under its new id.
+        down w1                                     -> /srv on w1
+            rejoin w1                               -> /srv on w1b
+        leave w1; rejoin w1                         -> /srv on w1b
+            node_rm w1                              -> /srv on w1b
         update db /other; ran db w2; update db /srv -> /srv on w1
-        update db /other; ran db w2; update db /srv /other; node_rm w2 -> /srv on w1, /other on w2
         update db replicas=2; ran db.2 w2           -> /srv on w1
         update db replicas=2; queue db.2            -> none
         # A removed node keeps only the directories with files.
@@ -45,6 +49,7 @@ create db /unexamined; ran db w1                    -> /unexamined on w1
 # A service that is created again finds its directory, unless its constraints exclude the node.
 create db /srv; ran db w2; rm db
     create db /srv                                  -> /srv on w2
+        down w2; node_rm w2                         -> /srv on w2
     create db /srv on=!w2                           -> none
     create web /srv                                 -> none
 create db /srv; ran db w1; ran db w2; rm db; create db /srv -> /srv on w2
@@ -68,15 +73,19 @@ create db /srv; ran db w1; backup
     recover w1 w2 w3                                -> /srv on w1
         node_rm w1                                  -> /srv on w1
     run db w2; recover w1 w2 w3                     -> /srv on w2
+        down w2; node_rm w2                         -> /srv on w2
     ran db w2; recover w1 w2 w3                     -> /srv on w2
         ran db w3                                   -> /srv on w3
         update db on=!w2                            -> /srv on w2
+    ran db w2 chosen=w2; recover w1 w2 w3; node_rm w2 -> /srv on w2
     ran db w2; ran db w1; recover w1 w2 w3          -> /srv on w1
     create web /srv; run web w2; recover w1 w2 w3; queue db -> /srv on w1
 
 # A path with the node's name in it.
 create db /srv/{node}; ran db w2                    -> /srv/{{.Node.Hostname}} on w2
     has w2 /srv/w2 empty                            -> empty /srv/{{.Node.Hostname}} on w2
+    rm db; create db /srv/{node}                    -> /srv/{{.Node.Hostname}} on w2
+    backup; ran db w3; recover w1 w2 w3             -> /srv/{{.Node.Hostname}} on w3
 """)
 def test_slot_has_the_directories_that_it_last_wrote_to(steps, expected):
     pending = Swarm(steps).pending()
@@ -125,10 +134,10 @@ create db /srv                                      -> may
     ran db w1 finds=uncertain                       -> may
     ran db w1 finds=unexamined                      -> may
     ran db w1 finds=socket                          -> does not
-    ran db w1 finds=shared; ran db w2               -> does not
+    ran db w1 finds=shared; ran db w2               -> may
 create db /srv /shared; ran db w1                   -> may
 create db /srv /shared:ro; ran db w1                -> does not
 """)
-def test_mount_may_share_data_unless_its_last_worker_has_found_otherwise(steps, expected):
+def test_mount_may_share_data_unless_its_workers_have_found_otherwise(steps, expected):
     pending = Swarm(steps).pending()
     assert pending.homes.directories.may_share_data(pending.task) == (expected == "may")

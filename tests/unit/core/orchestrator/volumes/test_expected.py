@@ -60,6 +60,7 @@ create db /srv; ran db w2                           -> /srv has_files
     rm db; create db /srv                           -> /srv has_files
 create db /srv; ran db w1; ran db w2                -> /srv has_files
 create db /disk; ran db w2                          -> /disk has_files
+create db /disk; ran db w1; ran db w2               -> /disk mounted_here has_files
 create s_db /srv; ran s_db w2; create s_pg /srv omitted=s_db -> /srv has_files
     rm s_db                                         -> /srv has_files
 create db /srv; ran db w1; backup; ran db w2; recover w1 w2 w3 -> /srv has_files

@@ -70,6 +70,7 @@ create db data; ran db w1; backup
     ran db w2; recover w1 w2 w3                     -> waits [w1, w2]: cannot tell which copy...
         update db opt-out                           -> prefers w1
     ran db w2; run db w1; recover w1 w2 w3          -> only w1
+    run db w2; create web data on=w1; run web w1; recover w1 w2 w3; queue db -> only w2
 """)
 def test_task_goes_to_its_volumes(steps, expected):
     assert describe(locate(Swarm(steps).pending())) == expected
@@ -81,7 +82,6 @@ create db data; ran db w1
         queue db chosen=w2 empty                    -> only w2
         update db opt-out                           -> anywhere
             has w2 data                             -> prefers w2
-        update db logs                              -> anywhere
         old_cluster                                 -> anywhere
         # Only a scale to zero and back says that a restore is complete.
         has w2 data                                 -> waits [w2]: ...removed, and there are copies on w2. ...
@@ -106,10 +106,14 @@ create db data; ran db w1
         run db w2; recover w2 w3; stop db; ran db w2; down w2; connect w1; node_rm w2 -> waits [w1]: ...
     backup; run db w2; recover w1 w2 w3
         node_rm w1                                  -> only w2
+        down w2; node_rm w2                         -> waits [w1]: ...
+    backup; ran db w2; recover w1 w2 w3; node_rm w2 -> waits [w1]: ...
+    backup; ran db w2; run db w1; recover w1 w3; stop db; ran db w1; down w1; connect w2
+        node_rm w1                                  -> waits [w2]: ...
     recover w1 w2 w3; down w1; rejoin w1; node_rm w1 -> only w1b
     rm db; create db data; node_rm w1               -> waits []: ...
 create db data logs; ran db w1; down w1; rejoin w1; node_rm w1 -> only w1b
-create db data-{node}; ran db w1; node_rm w1        -> waits []: the node that had volume ...
+create db data-{node}; ran db w1; node_rm w1        -> waits []: ... --node NODE VOLUME db.1`...
     old_cluster                                     -> anywhere
 create db data-{slot} stateful replicas=2; ran db.2 w1; node_rm w1
     queue db.2 -> waits []: the node that had volume data-2 was removed...
@@ -135,6 +139,7 @@ create db /srv                                      -> anywhere
         update db opt-out                           -> anywhere
         update db stateful; old_cluster             -> anywhere
         update db /srv data:ro; has w2 data         -> prefers w1: ...
+        update db /srv data                         -> prefers w1: ...
 create db /srv /logs; ran db w1; has w1 /srv empty  -> prefers w1: its files in /logs ...
 create db /srv data; ran db w1                      -> only w1
 create s_db /srv; run s_db w2; create s_pg /srv omitted=s_db -> prefers w2: ...
@@ -151,11 +156,12 @@ create db data                                      -> none
             rejoin w1                               -> none
         leave w1; rejoin w1                         -> data on w1b
         has w2 data                                 -> data on w1
-            choose db w2                            -> none
+            choose db w2                            -> data on w2
         ran db w2 chosen=w2                         -> data on w2
             recover w1 w2 w3                        -> ...data on w2...
         rm db; create db data                       -> data on w1
         backup; run db w2; recover w1 w2 w3         -> data on w2
+        backup; ran db w2; recover w1 w2 w3         -> data on w1, data on w2
         node_rm w1; has w2 data                     -> none
 create db data logs ref:ro; ran db w1               -> data on w1, logs on w1
 create db data /srv; ran db w1                      -> data on w1...
@@ -164,6 +170,7 @@ create db data stateful replicas=2; ran db w1; ran db.2 w2; queue db.2 -> data o
 create db shared stateful; ran db w1                -> none
 create db /srv /logs; ran db w1                     -> /srv on w1, /logs on w1
     has w1 /srv empty                               -> /logs on w1
+    update db /srv data                             -> /srv on w1
     choose db w2                                    -> none
 create db /srv; ran db w1; update db /logs; ran db w2; update db /srv /logs -> /srv on w1, /logs on w2
 """)

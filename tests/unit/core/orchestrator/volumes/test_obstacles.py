@@ -227,6 +227,8 @@ create db data image=pg; has w2 data docker foreign -> warns: better copy
 # The slot's files are in another node's directory.
 create db /srv; ran db w2                           -> warns: other directory
     has w2 /srv empty                               -> starts
+    queue db chosen=w1                              -> starts
+    queue db chosen=w1 empty                        -> warns: other directory
     update db opt-out                               -> starts
     update db /srv:ro /other                        -> starts
     update db /other                                -> starts

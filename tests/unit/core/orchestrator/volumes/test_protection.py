@@ -59,6 +59,8 @@ create db /socket nfs data:ro; ran db w1            -> ONE_WRITER
 create db                                           -> NONE
 create db data:ro /srv:ro; ran db w1                -> NONE
 create db anonymous; ran db w1                      -> NONE
+create db memory; ran db w1                         -> NONE
+create db data-{task}; ran db w1                    -> NONE
 create db /socket; ran db w1                        -> NONE
 create db data replicas=2                           -> NONE
 create db data global                               -> NONE

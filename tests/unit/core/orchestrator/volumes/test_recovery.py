@@ -50,6 +50,7 @@ recover w1 w2; down w1
     create db data opt-out                          -> passes
     create db data job                              -> passes
 create db data; recover w1 w2; down w3              -> awaits w3; offers none
+backup; create db /srv; ran db w3; recover w1 w2; create db /srv -> awaits w3; offers none
 
 # A directory's slot may have moved since the backup.
 create db /srv; ran db w1; backup
