@@ -76,15 +76,13 @@ class VolumeWatch:
     def in_use(self, report: types.VolumeReport) -> list[str]:
         """Return the names of the volumes that one of their recorded slots runs on now."""
         live = {(claim.name, name) for claim in self._executors.claims().values() for name in claim.volumes}
-        return [
-            e.name for e in report.copies if any((f"{u.service}.{u.slot}", e.name) in live for u in e.users)
-        ]
+        users = ((f"{user.service}.{user.slot}", each.name) for each in report.copies for user in each.users)
+        return sorted({name for _, name in live.intersection(users)})
 
     def assigned(self, tasks: Iterable[types.Task]) -> None:
         self._tasks = [each for each in tasks if each.service_id and any(e.source for e in each.spec.mounts)]
-        self._storage = {
-            e.meta.id: self._storage[e.meta.id] for e in self._tasks if e.meta.id in self._storage
-        }
+        kept = self._storage.keys() & {each.meta.id for each in self._tasks}
+        self._storage = {task_id: self._storage[task_id] for task_id in kept}
         self.review()
 
     def review(self) -> None:

@@ -45,9 +45,8 @@ _Left: TypeAlias = dict[str, dict[str, set[SlotName]]]
 
 
 def _uses_home(task: types.Task) -> bool:
-    return bool(
-        task.slot and is_placed(task) and task.stand_in != types.STAND_IN_EXTRA and local_volumes(task.spec)
-    )
+    is_own = bool(task.slot) and task.stand_in != types.STAND_IN_EXTRA
+    return is_own and is_placed(task) and bool(local_volumes(task.spec))
 
 
 def _occupies(task: types.Task) -> bool:
@@ -171,9 +170,8 @@ class Homes:
         return {SlotName(each.service, each.slot) for record in records for each in record.users}
 
     def _living_on(self, name: str, node_id: str) -> set[SlotName]:
-        return {
-            SlotName(e.spec.name, slot) for e, slot, home in self.residents(name) if home.node_id == node_id
-        }
+        here = ((service, slot) for service, slot, home in self.residents(name) if home.node_id == node_id)
+        return {SlotName(service.spec.name, slot) for service, slot in here}
 
     def _known(self, task: types.Task) -> tuple[Home, ...]:
         return self._homes.get(task.service_id, {}).get(task.slot, ())
@@ -201,9 +199,8 @@ class Homes:
 
     def _follow(self, old: types.Task | None, new: types.Task) -> None:
         id_, known, has_run = new.meta.id, self._known(new), new.HasField("started_at")
-        is_new = (
-            old is None or not is_placed(old) or (old.stand_in == types.STAND_IN_EXTRA and is_wanted(new))
-        )
+        is_promoted = old is not None and old.stand_in == types.STAND_IN_EXTRA and is_wanted(new)
+        is_new = old is None or not is_placed(old) or is_promoted
         if new.state == types.TASK_STATE_REJECTED and not has_run:
             if self._is_last(new) and (len(known) == 1 or known[1].node_id != new.node_id):
                 self._move(new, known[1:])
@@ -287,9 +284,8 @@ class Homes:
         removed = self.reports.replace(id_, before.capabilities.volumes, after.capabilities.volumes)
         if new is None:
             for name, users in self._left.get(id_, {}).items():
-                for other in (
-                    e for e in self.reports.copies.of(name) if is_rejoined_as(before, self._node(e))
-                ):
+                rejoined = (e for e in self.reports.copies.of(name) if is_rejoined_as(before, self._node(e)))
+                for other in rejoined:
                     self._mark_left(other, [name], *users - self._living_on(name, other))
             for each in self._nodes, self._left, self._left_before:
                 each.pop(id_, None)
@@ -303,16 +299,12 @@ class Homes:
         for each in self._left, self._left_before:
             each.get(node_id, {}).pop(name, None)
         for service, slot, home in list(self.residents(name)):
-            is_idle = slot > service.spec.replicas or is_job(service.spec)
+            is_scaled_away = slot > service.spec.replicas or is_job(service.spec)
+            is_idle = is_scaled_away and home.task_id not in self.mounting.names
             # Only `volume rm` gives up a stateful slot's data.
             is_protected = service.spec.stateful or is_single_writer(service.spec)
             is_missed = is_protected and self.reports.missing.on(name, node_id)
-            if (
-                home.node_id == node_id
-                and is_idle
-                and not is_missed
-                and home.task_id not in self.mounting.names
-            ):
+            if home.node_id == node_id and is_idle and not is_missed:
                 self._release(service, slot, home, name)
 
     def _release_shared(self, node_id: str, report: types.VolumeReport) -> None:
@@ -354,10 +346,8 @@ class Homes:
         directories = (deepcopy(each) for each in saved.directories if each.service_id in self._services)
         self.directories.homes |= {each.service_id: each for each in directories}
         for each in (each for each in saved.homes if each.service_id in self._services):
-            task = slot_task(self._services[each.service_id], each.slot)
-            names = (
-                name_on(e, task, self._node(each.node_id)) for e in each.volumes
-            )  # 0.6.0 saved templates
+            task, node = slot_task(self._services[each.service_id], each.slot), self._node(each.node_id)
+            names = (name_on(source, task, node) for source in each.volumes)  # 0.6.0 saved templates
             home = Home(each.node_id, tuple(names), each.task_id, each.recovered)
             self._set(each.service_id, each.slot, (*self._known(task), home))
         if saved.has_left:

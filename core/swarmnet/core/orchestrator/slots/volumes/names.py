@@ -29,17 +29,15 @@ class SlotName(NamedTuple):
 
 def slot_task(service: types.Service, slot: int) -> types.Task:
     """Return a task like the next one of a service's slot."""
-    return types.Task(
-        service_id=service.meta.id, slot=slot, spec=service.spec, spec_version=service.spec_version
-    )
+    id_, version = service.meta.id, service.spec_version
+    return types.Task(service_id=id_, slot=slot, spec=service.spec, spec_version=version)
 
 
 def name_on(source: str, task: types.Task, node: types.Node) -> str:
     """Return a name such as `data-{{.Task.Slot}}` as it would be for the task on the node."""
     if OPENING in source:
-        there = types.Task(
-            meta=task.meta, service_id=task.service_id, slot=task.slot, node_id=node.meta.id, spec=task.spec
-        )
+        there = types.Task(meta=task.meta, service_id=task.service_id, slot=task.slot, spec=task.spec)
+        there.node_id = node.meta.id
         with suppress(InvalidArgument):  # the worker rejects such a task
             return expand(source, task_context(there, node))
     return source

@@ -22,6 +22,11 @@ from swarmnet.core.orchestrator.slots.volumes.protection import Protection, prot
 from swarmnet.core.store.state import Transaction
 
 
+def seeks_copies(spec: types.ServiceSpec) -> bool:
+    """False for ordinary replicas, which return to their own copies, and otherwise spread."""
+    return spec.stateful or is_single(spec) or spec.mode == types.SERVICE_MODE_REPLICATED_JOB
+
+
 class PendingTask:
     """A task that needs a node. `task` lacks the named volumes that are shared, and `spec` is current."""
 
@@ -32,25 +37,18 @@ class PendingTask:
         self.spec, self.slot = self.service.spec, SlotName(self.service.spec.name, task.slot)
         self.written = {mount.source for mount in local_mounts(self.task.spec) if not mount.read_only}
         self.read = set(local_volumes(self.task.spec)) - self.written
+        self.has_new_rules = is_enabled(transaction, Feature.SINGLE_WRITERS)
         self.protection = protection_of(transaction, self.service)
         self.is_stateful = self.protection is Protection.STATEFUL
         # A job or a single reader goes to another service's data.
         self.is_follower = is_job(self.spec) or (is_single(self.spec) and not self.written)
+        self.seeks_copies = seeks_copies(self.spec)
         has_directories = self.protection >= Protection.STAYS and is_single_writer(self.spec)
         self.directories = self.homes.directories.own(task) if has_directories and self.has_new_rules else []
-
-    @property
-    def has_new_rules(self) -> bool:
-        return is_enabled(self.transaction, Feature.SINGLE_WRITERS)
 
     def is_protected(self, level: Protection) -> bool:
         """Report whether the task has at least this protection. A job has none: it may be restoring data."""
         return (Protection.NONE if is_job(self.spec) else self.protection) >= level
-
-    @property
-    def seeks_copies(self) -> bool:
-        """False for ordinary replicas, which return to their own copies, and otherwise spread."""
-        return self.is_stateful or is_single(self.spec) or self.spec.mode == types.SERVICE_MODE_REPLICATED_JOB
 
     @cached_property
     def in_slot(self) -> list[types.Task]:
