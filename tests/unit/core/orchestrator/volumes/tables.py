@@ -285,6 +285,10 @@ class Swarm:
     def dismiss(self, slot, reason="UNSPECIFIED"):
         self._change(slot, reason, desired_state=types.TASK_STATE_SHUTDOWN)
 
+    def unassign(self, slot):
+        """Make a task pending again, as a state that is older than its start has it."""
+        self._change(slot, "UNSPECIFIED", state=types.TASK_STATE_PENDING)
+
     def starting(self, slot):
         """Report that a slot's last task runs, but is not healthy yet."""
         self._change(slot, "STARTING")
@@ -365,7 +369,7 @@ class Swarm:
 
     def rejoin(self, node):
         """Join a node's host again, as w1b for w1."""
-        self.hosts[f"{node}b"] = self.hosts.pop(node)
+        self.hosts[f"{node}b"] = deepcopy(self.hosts[node])
         self._join(f"{node}b", node[:2])
         self._report(f"{node}b")
 

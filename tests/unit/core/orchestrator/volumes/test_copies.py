@@ -1,8 +1,11 @@
 """What the swarm knows about the data behind a mount on one node."""
 
+import pytest
+from tests.unit import local_raft as local
 from tests.unit.core.orchestrator.volumes.tables import Swarm, listed, table
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.names import location_on
 
 
@@ -29,6 +32,7 @@ create db data                                      -> none
         lose w1 data                                -> w1 GONE
             has w1 data refilled; ran db w1         -> w1 REFILLED
             has w1 data docker                      -> w1 GONE
+            create x data image=pg; ran x w1        -> w1 USABLE
         has w1 data refilled                        -> w1 REFILLED
         has w1 data docker                          -> w1 USABLE
         node_rm w1                                  -> none
@@ -40,6 +44,7 @@ create db data                                      -> none
         has w1 data                                 -> w1 USABLE
 create db data stateful; ran db w1; create web data image=pg opt-out; ran web w1 -> w1 UNMOUNTABLE
 create db bound; ran db w1; update db image=pg      -> w1 USABLE
+create db data opt-out; ran db w1; has w1 data docker; update db image=pg -> w1 UNMOUNTABLE
 create db data-{node}; ran db w1; has w2 data-w2; has w3 data-w1 -> w1 USABLE; w2 USABLE
 create db data-{slot}; has w1 data-1; has w2 data-2 -> w1 USABLE
 create db data; ran db w1; ran db w2 finds=shared; rm db; create db data -> w1 USABLE
@@ -72,6 +77,8 @@ create db data
         down w1; rejoin w1                          -> w1 db.1*; w1b db.1*
         leave w1; has w2 data                       -> w1 db.1*; w2 none
         ran db w2; leave w1; rejoin w1              -> w1b none (left behind); w2 db.1*
+        ran db w2; rm db; leave w1; rejoin w1; create db data -> w1b none (left behind); w2 db.1*
+create db data:ro; assign db w1                     -> w1 none
 create db data opt-out; ran db w1; rm db; create x data -> w1 db.1
 
 # A slot that is scaled away keeps its copy, unless it is ordinary and a sibling has left that copy.
@@ -95,11 +102,14 @@ create db data; ran db w1                           -> w1 db.1 active certain
     update db replicas=0                            -> w1 db.1 certain
     run db w1; update db replicas=0                 -> w1 db.1 active certain
     recover w1                                      -> w1 db.1 active
+    leave w1; rejoin w1                             -> w1b db.1 active certain
+        create web data; assign web w1b             -> w1b db.1 active certain, web.1 active certain
     run db w1; recover w1                           -> w1 db.1 active certain
     rm db; create db data                           -> w1 none
 
 # A location has no home. Its writer is the task that runs, or the last one of a slot that is restarting.
 create db /shared; run db w1                        -> w1 db.1 active certain
+    dismiss db; update db replicas=0; create web /shared -> w1 db.1 active certain
     stop db                                         -> w1 db.1 active certain
         run db w2                                   -> w1 none; w2 db.1 active certain
         create web /shared                          -> w1 none
@@ -143,6 +153,7 @@ create db /shared; run db w1                        -> w1 none
             leave w1                                -> w1 none
             recover w1                              -> w1 confirmed
         end db ORPHANED; prune db                   -> w1 reported
+        unassign db                                 -> w1 reported
 backup; create db /shared; run db w1; recover w1; create new /shared -> w1 confirmed
 create db /shared; ran db w1; update db /other; run db w1; rm db; end db ORPHANED; create new /shared
     -> w1 none
@@ -154,14 +165,33 @@ def test_removed_service_counts_while_its_task_may_write(steps, expected):
     assert _each(steps, describe) == expected
 
 
-@table("""
-create db data image=pg
-    has w1 data docker                              -> w1 none
-    has w1 data docker container                    -> w1 c1
-        update db image=host                        -> w1 none
-""")
-def test_container_is_beside_only_another_container(steps, expected):
-    assert _each(steps, lambda copy, spec: copy.container_beside(spec) or "none") == expected
+PLAIN, BUSY = types.VolumeCopy(), types.VolumeCopy(docker=True, container="c1")
+
+
+@pytest.mark.parametrize(
+    ("records", "executor", "image", "is_out_of_reach", "is_mountable", "container"),
+    [
+        ([PLAIN, BUSY], "docker", "pg", False, True, "c1"),
+        ([PLAIN, BUSY], "docker", "host", False, True, ""),
+        ([BUSY], "process", "pg", False, True, "c1"),  # its engine is away for now
+        ([BUSY], "process", "pg", True, False, ""),
+        ([PLAIN], "process", "pg", False, True, ""),
+        ([PLAIN], "process", "host", True, False, ""),
+    ],
+)
+def test_image_and_engine_decide_which_volume_a_task_gets(
+    records, executor, image, is_out_of_reach, is_mountable, container
+):
+    node, spec = local.node("w1", 1, capabilities={"executors": [executor]}), types.ServiceSpec(image=image)
+    copy = Copy("data", node, records, is_out_of_reach=is_out_of_reach)
+    assert (copy.is_mountable_by(spec), copy.container_beside(spec)) == (is_mountable, container)
+
+
+def test_copies_on_a_node_are_the_existing_ones_that_a_task_mounts():
+    swarm = Swarm("has w1 data; has w1 ref; has w1 other; create db data logs ref:ro")
+    pending, node = swarm.pending(), swarm.node("w1")
+    assert [copy.name for copy in pending.copies.on(pending.task, node)] == ["data", "ref"]
+    assert [copy.name for copy in pending.copies.on(pending.task, node, written=True)] == ["data"]
 
 
 @table("""

@@ -12,6 +12,7 @@ create db /srv                                      -> none
         end db SHUTDOWN                             -> none
         set db host_restarted; end db FAILED        -> none
         starting db                                 -> /srv on w1
+            recover                                 -> /srv on w1
     ran db w1                                       -> /srv on w1
         has w1 /srv empty                           -> empty /srv on w1
         has w1 /srv file                            -> none
@@ -26,11 +27,13 @@ create db /srv                                      -> none
         update db /srv/                             -> /srv/ on w1
         update db on=w2                             -> /srv on w1
         # A host that joins again has the directory under its new id.
+        rejoin w1                                   -> /srv on w1
         down w1                                     -> /srv on w1
             rejoin w1                               -> /srv on w1b
         leave w1; rejoin w1                         -> /srv on w1b
             node_rm w1                              -> /srv on w1b
         update db /other; ran db w2; update db /srv -> /srv on w1
+        update db /other; ran db w2; update db /srv /other; node_rm w2 -> ..., /other on w2
         update db replicas=2; ran db.2 w2           -> /srv on w1
         update db replicas=2; queue db.2            -> none
         # A removed node keeps only the directories with files.
@@ -98,6 +101,7 @@ create db /srv; ran db w1                           -> left none; rejected by no
     # A choice leaves the old directory for good. A move without one does not.
     ran db w2                                       -> left none; rejected by none
     ran db w1 chosen=w1                             -> left none; rejected by none
+    backup; ran db w2; recover w1 w2 w3; node_rm w2 -> left w1; rejected by none
     ran db w2 chosen=w2                             -> left w1; rejected by none
         ran db w2                                   -> left w1; rejected by none
         prune db; backup; recover                   -> left w1; rejected by none

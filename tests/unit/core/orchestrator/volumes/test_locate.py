@@ -16,6 +16,8 @@ create db data                                      -> anywhere
         drain w1                                    -> only w1
         leave w1                                    -> only w1
             rejoin w1                               -> only w1b
+                leave w1b; rejoin w1b               -> only w1bb
+                    has w1b logs                    -> only w1bb
         lose w1 data                                -> only w1
         update db on=w2                             -> only w1
         update db data logs; has w2 logs            -> only w1
@@ -82,6 +84,7 @@ create db data; ran db w1
         queue db chosen=w2 empty                    -> only w2
         update db opt-out                           -> anywhere
             has w2 data                             -> prefers w2
+        update db logs                              -> anywhere
         old_cluster                                 -> anywhere
         # Only a scale to zero and back says that a restore is complete.
         has w2 data                                 -> waits [w2]: ...removed, and there are copies on w2. ...
@@ -135,6 +138,7 @@ create db /srv                                      -> anywhere
             reject db w3                            -> prefers w2 except w1, w3: ...
         node_rm w1 -> anywhere: its files in /srv are on a node that was removed. ...
         choose db w3                                -> only w3
+            node_rm w1                              -> only w3
             ran db w3 chosen=w3; ran db w2          -> prefers w2 except w1: ...
         update db opt-out                           -> anywhere
         update db stateful; old_cluster             -> anywhere
@@ -142,6 +146,7 @@ create db /srv                                      -> anywhere
         update db /srv data                         -> prefers w1: ...
 create db /srv /logs; ran db w1; has w1 /srv empty  -> prefers w1: its files in /logs ...
 create db /srv data; ran db w1                      -> only w1
+    rm db; create db /srv data                      -> only w1
 create s_db /srv; run s_db w2; create s_pg /srv omitted=s_db -> prefers w2: ...
     stop s_db; rm s_db                              -> prefers w2: ...
 """)
@@ -161,6 +166,8 @@ create db data                                      -> none
             recover w1 w2 w3                        -> ...data on w2...
         rm db; create db data                       -> data on w1
         backup; run db w2; recover w1 w2 w3         -> data on w2
+            node_rm w2; update db on=!w1            -> data on w1
+        backup; run db w2; recover w1 w3; run db w1; down w1; connect w2 -> data on w1
         backup; ran db w2; recover w1 w2 w3         -> data on w1, data on w2
         node_rm w1; has w2 data                     -> none
 create db data logs ref:ro; ran db w1               -> data on w1, logs on w1
@@ -168,6 +175,7 @@ create db data /srv; ran db w1                      -> data on w1...
 create db data-{node}; ran db w2                    -> data-w2 on w2
 create db data stateful replicas=2; ran db w1; ran db.2 w2; queue db.2 -> data on w2
 create db shared stateful; ran db w1                -> none
+create db data; create reader data:ro stateful      -> none
 create db /srv /logs; ran db w1                     -> /srv on w1, /logs on w1
     has w1 /srv empty                               -> /logs on w1
     update db /srv data                             -> /srv on w1

@@ -67,6 +67,8 @@ create db /srv; ran db w1; backup
         update db opt-out                           -> passes
     create web /srv; run web w2; recover w1 w2 w3; queue db -> passes
 create db /srv data:ro; ran db w1; recover w1       -> awaits w2, w3; offers w1
+create db /srv opt-out; recover w1                  -> passes
+create db /srv; backup; run db w2; recover w2; stop db -> passes
 
 # A stateful slot on shared storage must not run beside a task that the recovered state lacks.
 create db /shared stateful replicas=2; ran db w1
