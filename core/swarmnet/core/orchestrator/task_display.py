@@ -78,6 +78,6 @@ def return_advice(spec: types.ServiceSpec | None, node: types.Node, volume: str)
         choose = f"swarmnet volume choose --node {node.meta.id} {shlex.join([volume, f'{spec.name}.1'])}"
         how = f"make that node available, scale the service to zero, run `{choose}`, and scale it up again"
     return (
-        f"If you need that copy instead of the one in use, {how}. "
-        f"If not, delete it with `swarmnet volume rm --node {node.meta.id} {shlex.quote(volume)}`."
+        f"To go back to that older copy, {how}. "
+        f"Otherwise delete it with `swarmnet volume rm --node {node.meta.id} {shlex.quote(volume)}`."
     )

@@ -145,6 +145,22 @@ def test_directory_that_has_files_on_another_host_lets_the_slot_move(swarm):
     assert "gets node w3's own /srv/db" in swarm.run("service ps db")
 
 
+def test_slot_is_not_promised_an_empty_start_on_its_older_files(swarm):
+    swarm.create("db", BIND)
+    swarm.run("node update --availability=drain w1")
+    assert "--availability active" in swarm.run("service ps db")
+    swarm.run("volume choose --empty --node=w3 /srv/db db.1")
+    swarm.run("node update --availability=active w1")
+    swarm.hosts["w3"].reboot()
+    swarm.mark_down("w3")
+    assert "choose --node NODE /srv/db db.1" in swarm.run("node rm w3", statuses=(1,))
+    swarm.run("node rm --force w3")
+    assert "older files" in swarm.run("volume choose --empty --node=w1 /srv/db db.1", statuses=(1,))
+    assert swarm.running_on("db") == []
+    swarm.run("volume choose --node=w1 /srv/db db.1")
+    assert swarm.running_on("db") == ["w1"]
+
+
 @pytest.mark.parametrize("holds_nothing", ["idle", "single_files"])
 def test_bind_mount_without_files_holds_nothing(swarm, holds_nothing):
     setattr(swarm.hosts["w1"], holds_nothing, {"/srv/db"})
@@ -192,6 +208,13 @@ def test_slot_finds_its_newest_directory_when_the_managers_have_forgotten_its_mo
 
 
 # Stacks
+
+
+def test_advice_to_opt_out_names_each_service_that_shares_the_volume(swarm):
+    swarm.create("s_app", WRITE, STACK)
+    swarm.create("s_cron", WRITE, STACK, "--env=ROLE=cron")
+    swarm.run("node update --availability=drain w1")
+    assert re.search(r"--stateful=false s_\w+`, and likewise for s_\w+\.", swarm.status())
 
 
 @pytest.mark.parametrize("other", [WRITE, READ, CACHE])

@@ -208,6 +208,7 @@ create db data image=pg; has w1 data docker; has w2 data docker foreign shared -
 create db data opt-out; ran db w1; ran db w2        -> warns: left behind
     update db replicas=2                            -> starts
     update db replicas=2 stateful                   -> warns: left behind
+    choose db w1                                    -> starts
 create db data; has w2 data                         -> warns: better copy
     has w1 data                                     -> starts
     ran db w1                                       -> starts

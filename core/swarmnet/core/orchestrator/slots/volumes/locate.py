@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_single
+from swarmnet.core.orchestrator.slots.machine import remedy_for
 from swarmnet.core.orchestrator.slots.volumes import followers, outcomes, unused
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.names import depends_on_node, name_on
@@ -91,7 +92,7 @@ def _find_after_removal(pending: PendingTask) -> Found | Blocked:
         return Found([current[0].node], is_required=True)
     source = min(pending.written)
     name = "VOLUME" if depends_on_node(source) else name_on(source, pending.task, types.Node())
-    others = f", and there are copies on {list_nodes(copy.node for copy in copies)}" if copies else ""
+    others = f", and the copies on {list_nodes(e.node for e in copies)} may be older" if copies else ""
     reason = f"the node that had volume {name} was removed{others}"
     return Blocked(f"{reason}. {moving_advice(pending.slot, name)}", copies)
 
@@ -111,6 +112,6 @@ def _find_directories(pending: PendingTask) -> Found:
         return Found(nodes)
     known = pending.homes.directories
     avoid = {*known.home(pending.task).left_node_ids, *known.rejected.get(pending.task.service_id, ())}
-    where = f"node {list_nodes(nodes)}" if nodes else "a node that was removed"
+    where = f"node {list_nodes(nodes)}. {remedy_for(nodes[0])}" if nodes else "a node that was removed"
     advice = f"its files in {source} are on {where}. {moving_advice(pending.slot, source)}"
     return Found(nodes, avoid=frozenset(avoid.difference(node_ids)), advice=advice)

@@ -228,7 +228,8 @@ def _is_alone(use: _Use) -> bool:
 
 
 def _left_behind(use: _Use) -> _Findings:
-    if use.copy and _is_alone(use) and not use.is_resident and use.copy.is_left_behind:
+    is_expected = use.is_resident or use.pending.chosen_node_id  # it may have been restored
+    if use.copy and _is_alone(use) and use.copy.is_left_behind and not is_expected:
         yield (
             f"gets the {use.title} that {min(use.copy.left_by)} left behind on node {use.node.hostname}, "
             "which lacks later writes. See `swarmnet volume ls`"

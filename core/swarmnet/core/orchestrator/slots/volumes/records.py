@@ -166,12 +166,9 @@ def running_slot(task: types.Task, records: types.VolumeReport) -> types.Running
     if not (task.spec.stateful or is_single_writer(task.spec)) or is_job(task.spec):
         return None
     shared = {each.name for each in records.copies if not holds_slot(each.storage)}
-    mounts = (
-        each
-        for each in writable_mounts(task.spec)
-        if declared_backing(each).kind is not Kind.VOLUME or each.source in shared
-    )
-    if not (locations := sorted(set(map(location_of, mounts)))):
+    mounts = writable_mounts(task.spec)
+    others = (e for e in mounts if declared_backing(e).kind is not Kind.VOLUME or e.source in shared)
+    if not (locations := sorted(set(map(location_of, others)))):
         return None
     return types.RunningSlot(
         task_id=task.meta.id, service_id=task.service_id, slot=task.slot, locations=locations
