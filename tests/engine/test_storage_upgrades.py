@@ -1,192 +1,222 @@
-"""A stack with each kind of storage goes through an upgrade, an update, a drain and a reboot."""
+"""A stack with each kind of storage meets the same events on the previous release, and after its upgrade."""
 
 import json
-import os
-import subprocess
-import sys
-from contextlib import ExitStack
-from pathlib import Path
+import socket
+from contextlib import contextmanager
+from itertools import groupby
+from operator import itemgetter
 
 import pytest
-from bench.previous_release import install_release
-from tests.e2e.labs import Swarm, run_cli_on
-from tests.engine import engine as engines
+from bench.previous_release import PREVIOUS, install_release
 from tests.engine.engine import IMAGE
+from tests.engine.storage_site import THIS_RELEASE, WORKERS, running_site
 from tests.support.waiting import eventually
-
-from swarmnet.cli.lab.daemons import Daemon
-from swarmnet.lab import running
 
 pytestmark = pytest.mark.timeout(1800)
 
-HOSTS = "e1", "e2"
 PROGRAM = "trap 'exit 0' TERM; echo $$SWARMNET_TASK_ID >> /srv/starts; sleep 9999 & wait"
-OWN = {"volume", "engine-volume", "bound"}
-"""The kinds that hold a slot on its node."""
 IN_ENGINE = {"engine-volume", "external", "plugin", "external-plugin"}
+OWN_VOLUMES = {"volume", "engine-volume", "bound"}
+SHARED = {"shared-bind", "shared-bound", "external", "plugin", "external-plugin"}
+KINDS = OWN_VOLUMES | SHARED | {"bind", "file-system"}
 
 
-def stack(folder, revision):
-    """Return a stack with a plain and a stateful service for each kind of storage."""
-    services, volumes = {}, {}
-    for role in "web", "db":
-        disk, cluster = (f"{folder}/{each}/{role}" for each in ("disk", "cluster"))
-        kinds = {
-            "volume": {},
-            "engine-volume": {},
-            "bind": f"{disk}-bind",
-            "shared-bind": f"{cluster}-shared-bind",
-            "bound": {"driver_opts": {"type": "none", "o": "bind", "device": f"{disk}-bound"}},
-            "shared-bound": {
-                "driver_opts": {"type": "none", "o": "bind", "device": f"{cluster}-shared-bound"}
-            },
-            "file-system": {"driver_opts": {"type": "tmpfs", "device": "tmpfs"}},
-            "external": {"external": True},
-            "plugin": {"driver": "cluster"},
-            "external-plugin": {"external": True},
+def plain(kinds):
+    return {f"plain-{kind}" for kind in kinds}
+
+
+def stateful(kinds):
+    return {f"stateful-{kind}" for kind in kinds}
+
+
+STAYED = {
+    "update": plain(OWN_VOLUMES) | stateful(OWN_VOLUMES) | {"replicas", "opted-out"},
+    "drain": stateful(OWN_VOLUMES),
+    "reboot": plain(OWN_VOLUMES) | stateful(KINDS) | {"opted-out"},
+    "stopped worker": stateful(KINDS),
+}
+"""The services that stay on their node through each event on the previous release. All others move."""
+STAY = {
+    "update": STAYED["update"] | {"plain-bind", "stateful-bind"},
+    "drain": STAYED["drain"] | plain(OWN_VOLUMES) | {"plain-bind", "stateful-bind"},
+    "reboot": (STAYED["reboot"] | {"plain-bind"}) - {"opted-out"},
+    "stopped worker": STAYED["stopped worker"] | plain(OWN_VOLUMES | SHARED) | {"plain-bind"},
+}
+"""The same after the upgrade."""
+ANNOUNCED = plain(OWN_VOLUMES | SHARED) | {"plain-bind", "opted-out"}
+"""The previous release has not stored the label that opts out, so that takes effect with the next deploy."""
+
+
+def bound(device):
+    return {"driver_opts": {"type": "none", "o": "bind", "device": str(device)}}
+
+
+def describe_stack(site, folder, revision):
+    """Return a plain and a stateful service for each of KINDS, and those that keep no data on their node."""
+    services, volumes = {}, {"replicas": {}, "global": {}, "opted-out": {}}
+
+    def add(name, mount, image="host", **deploy):
+        services[name] = {
+            "image": image,
+            "command": ["sh", "-c", PROGRAM],
+            "environment": {"REVISION": revision},
+            "volumes": [mount],
+            "networks": ["apps"],
+            "deploy": deploy,
         }
-        for kind, storage in kinds.items():
+
+    for role, labels in ("plain", {}), ("stateful", {"swarmnet.stateful": "true"}):
+        for kind in sorted(KINDS):
             name = f"{role}-{kind}"
-            if isinstance(storage, dict):
-                volumes[name] = storage
-            if "bind" in kind or "bound" in kind or kind == "external":
-                for parent in "disk", "server":
-                    (folder / parent / name).mkdir(parents=True, exist_ok=True)
-                    (folder / parent / name).chmod(0o777)
-            services[name] = {
-                "image": IMAGE if kind in IN_ENGINE else "host",
-                "command": ["sh", "-c", PROGRAM],
-                "environment": {"REVISION": revision},
-                "volumes": [f"{name if name in volumes else storage}:/srv"],
-                "networks": ["net"],
-                "deploy": {"labels": {"swarmnet.stateful": "true"} if role == "db" else {}},
-            }
-    return {"services": services, "volumes": volumes, "networks": {"net": {"external": True}}}
+            directory = (site.shared if kind in SHARED else site.disk) / name
+            if not kind.endswith("bind"):
+                volumes[name] = {
+                    "bound": bound(directory),
+                    "shared-bound": bound(directory),
+                    "file-system": {"driver_opts": {"type": "tmpfs", "device": "tmpfs"}},
+                    "plugin": {"driver": "cluster"},
+                    "external": {"external": True},
+                    "external-plugin": {"external": True},
+                }.get(kind, {})
+            source = name if name in volumes else directory
+            add(name, f"{source}:/srv", IMAGE if kind in IN_ENGINE else "host", labels=labels)
+    add("anonymous", "/srv")
+    add("file", f"{folder}/settings/app.conf:/etc/issue")
+    add("socket", f"{folder}/socket:/run/app.sock")
+    add("read-only", f"{folder}/settings:/srv:ro")
+    add("replicas", "replicas:/srv", replicas=2)
+    add("global", "global:/srv", mode="global")
+    add("opted-out", "opted-out:/srv", labels={"swarmnet.stateful": "false"})
+    return {"services": services, "volumes": volumes, "networks": {"apps": {"external": True}}}
 
 
-class Site:
-    """A manager and two workers with engines. A FUSE mount stands for a cluster file system."""
+class Stack:
+    """The stack `s`. Each event begins with its replicas on w1, which is the busier worker."""
 
-    def __init__(self, lab, folder, cleanup):
-        self.lab, self.swarm, self.folder, self._cleanup = lab, Swarm(lab), folder, cleanup
-        self.engines = {}
-
-    def equip(self, host):
-        """Give a host that has just booted its shared storage, its volume plugin and its engine."""
-        self.lab.run(host, ["mount", "--mkdir", "-t", "tmpfs", "tmpfs", "/run/docker"]).check_returncode()
-        argv = ["bindfs", "-o", "allow_other", f"{self.folder}/server", f"{self.folder}/cluster"]
-        self.lab.run(host, argv).check_returncode()
-        script = Path(__file__).with_name("volume_plugin.py")
-        argv = [sys.executable, str(script), "cluster", f"{self.folder}/cluster/plugin"]
-        plugin = self._cleanup.enter_context(self.lab.popen(host, argv, stdout=subprocess.PIPE))
-        self._cleanup.callback(plugin.kill)
-        assert plugin.stdout.readline() == b"ready\n"
-        if host in self.engines:
-            self.engines[host].start()
-            return
-        (folder := self.folder / host).mkdir()
-        self.engines[host] = self._cleanup.enter_context(
-            engines.running(folder, engines.host_of(self.lab, host))
+    def __init__(self, site, folder, programs):
+        self._site, self._swarm, self._folder, self._programs = site, site.swarm, folder, programs
+        for name in plain(KINDS) | stateful(KINDS):
+            site.make_directory(name)
+        (folder / "settings").mkdir()
+        (folder / "settings/app.conf").write_text("a setting\n")
+        with socket.socket(socket.AF_UNIX) as server:
+            server.bind(str(folder / "socket"))
+        self._swarm.ask("node update --availability pause w2")
+        self._swarm.ask(
+            "service create --name ballast --replicas 10 -d --constraint node.hostname==w1 host sleep 1d"
         )
+        self._define_external_volumes("w1")
+        self._deploy(1)
+        self._define_external_volumes("w2")
+        self._swarm.ask("node update --availability active w2")
+        self._await_all()
 
-    def define_external_volumes(self, host):
-        engine = self.engines[host]
-        for role in "web", "db":
-            device = f"--opt=device={self.folder}/cluster/{role}-external"
-            engine.docker("volume", "create", "--opt=type=none", "--opt=o=bind", device, f"{role}-external")
-            engine.docker("volume", "create", "--driver=cluster", f"{role}-external-plugin")
+    def upgrade(self):
+        """Upgrade node by node, and check that no task has moved or restarted."""
+        before, self._programs = self._tasks(), THIS_RELEASE
+        for host in "m1", *WORKERS:
+            assert self.announcements() == []
+            self._site.lab.stop(host, keep_sockets=host in WORKERS)
+            self._site.start(host)
+            self._await_all()
+        eventually(self.announcements, "the cluster version rises")
+        self._await_all()
+        assert self._tasks() == before
+        for name in plain(SHARED - {"plugin", "external-plugin"}):
+            assert len((self._site.server / name / "starts").read_text().split()) == 1
 
-    def start(self, host, programs):
-        """Start a host's daemon from the programs in that directory."""
-        kind = "worker" if host in HOSTS else "manager"
-        options = ["--advertise-addr", self.lab.host(host).address]
-        options += ["--docker-host", self.engines[host].url] if host in HOSTS else []
-        daemon = Daemon.on(self.lab, host, kind)
-        environment = {"PATH": f"{programs}:{os.environ['PATH']}", "SWARMNET_ALLOWED_REGISTRIES": ""}
-        daemon.last_start.write_text(json.dumps([[f"swarmnet-{kind}", *options], environment]))
-        daemon.start_as_before()
-        daemon.wait_until_answering()
+    @contextmanager
+    def updated(self):
+        before = self._tasks()
+        assert "will wait" not in self._deploy(2)
+        self._await_all()
+        assert self._tasks().keys().isdisjoint(before)
+        yield
 
-    def deploy(self, revision, command="swarmnet"):
-        (file := self.folder / "stack.yml").write_text(json.dumps(stack(self.folder, revision)))
-        argv = [command, "stack", "deploy", "--detach=false", "--resolve-image=never", "-c", str(file), "s"]
-        done = self.lab.run("m1", argv)
-        assert done.returncode == 0, done.stderr
+    @contextmanager
+    def drained(self):
+        self._swarm.ask("node update --availability drain --wait w1")
+        yield
+        self._swarm.ask("node update --availability active w1")
+
+    @contextmanager
+    def shut_down(self):
+        self._site.lab.shutdown("w1")
+        yield
+        self._site.boot("w1")
+
+    @contextmanager
+    def worker_stopped(self):
+        self._site.lab.stop("w1")
+        yield
+        self._site.start("w1", self._programs)
+
+    def check(self, event, staying, *, free_afterwards=frozenset()):
+        """Check that all services but `staying` move during an event. Then bring them back."""
+        moving = self._replicated - staying
+        with event:
+            eventually(lambda: moving <= self._services_on("w2"), f"these have moved: {sorted(moving)}")
+            assert self._services_on("w2") == moving
+        self._await_all()
+        assert self._services_on("w2") - free_afterwards == moving
+        self._swarm.ask("node update --availability drain --wait w2")
+        eventually(lambda: self._services_on("w1") == self._replicated, "all are back on w1")
+        self._swarm.ask("node update --availability active w2")
+        self._await_all()
+
+    def _services_on(self, host):
+        return {name for name, node in self._tasks().values() if node == host} - {"global"}
+
+    def announcements(self):
+        """Return the services of each event `stateful-by-default`. The CLI prints a line for each service."""
+        command = "events --since 1h --until 0s --filter event=stateful-by-default --format json"
+        events = map(json.loads, self._swarm.ask(command).splitlines())
+        return [
+            {each["Actor"]["Attributes"]["name"].removeprefix("s_") for each in lines}
+            for _, lines in groupby(events, itemgetter("timeNano"))
+        ]
+
+    def _tasks(self):
+        """Return the service and the host of each running task, by its ID."""
+        rows = (e for e in self._swarm.rows("stack ps s") if e["CurrentState"].startswith("Running"))
+        return {e["ID"]: (e["Name"].removeprefix("s_").partition(".")[0], e["Node"]) for e in rows}
+
+    def _await_all(self):
+        wanted = sorted([*self._replicated, "replicas", "global", "global"])
+        eventually(lambda: sorted(name for name, _ in self._tasks().values()) == wanted, "all tasks run")
+        self._run("status", "--wait")
+
+    def _define_external_volumes(self, host):
+        docker = self._site.engines[host].docker
+        for role in "plain", "stateful":
+            device = f"--opt=device={self._site.shared}/{role}-external"
+            docker("volume", "create", "--opt=type=none", "--opt=o=bind", device, f"{role}-external")
+            docker("volume", "create", "--driver=cluster", f"{role}-external-plugin")
+
+    def _deploy(self, revision):
+        stack = describe_stack(self._site, self._folder, revision)
+        self._replicated = stack["services"].keys() - {"global"}
+        (file := self._folder / "stack.yml").write_text(json.dumps(stack))
+        return self._run("stack", "deploy", "--detach=false", "--resolve-image=never", "-c", str(file), "s")
+
+    def _run(self, *arguments):
+        """Run the CLI of the swarm's release, and return its warnings."""
+        done = self._site.lab.run("m1", [str(self._programs / "swarmnet"), *arguments], timeout_s=300)
+        assert done.returncode == 0, done.stdout + done.stderr
         return done.stderr
 
-    def tasks(self):
-        """Return the running task of each service, with its host."""
-        rows = (e for e in self.swarm.rows("stack ps s") if e["CurrentState"].startswith("Running"))
-        return {e["Name"].removeprefix("s_").removesuffix(".1"): (e["Node"], e["ID"]) for e in rows}
 
-    def expect(self, what, hosts):
-        def is_placed():
-            return {name: host for name, (host, _) in self.tasks().items()} == hosts
-
-        eventually(is_placed, what)
-
-
-def is_own(name):
-    return name.partition("-")[2] in OWN
-
-
-@pytest.mark.parametrize("release", ["0.6.0", "0.7.0"])
-def test_nothing_that_a_release_ran_waits_or_is_refused(tmp_path_factory, release):
-    old, new = install_release(release).parent, Path(sys.executable).parent
-    folder, logs = map(tmp_path_factory.mktemp, ("storage", "logs"))
-    names = list(stack(folder, 1)["services"])
-    (folder / "cluster").mkdir()
-    with running(managers=0, workers=0, hosts=["m1", *HOSTS], logs=logs) as lab, ExitStack() as cleanup:
-        site = Site(lab, folder, cleanup)
-        site.start("m1", old)
-        site.swarm.ask("swarm init")
-        site.swarm.ask("network create net")
-        token = site.swarm.ask("swarm join-token -q worker").strip()
-        for host in HOSTS:
-            site.equip(host)
-            site.start(host, old)
-            join = ["swarmnet", "swarm", "join", "--token", token, f"{lab.host('m1').address}:2378"]
-            lab.run(host, join).check_returncode()
-        site.swarm.ask("node update --availability pause e2")
-        site.define_external_volumes("e1")
-        site.deploy(1, command=str(old / "swarmnet"))
-        site.define_external_volumes("e2")  # only now, or 0.7.0 asks which of the two is current
-        site.swarm.ask("node update --availability active e2")
-        before = site.tasks()
-        assert list(before.keys() ^ names) == []
-
-        for host in "m1", *HOSTS:
-            lab.stop(host, keep_sockets=host in HOSTS)
-            site.start(host, new)
-            eventually(lambda: run_cli_on(lab, "m1", "status").status == 0, f"{host} is upgraded")
-        assert site.tasks() == before
-
-        assert "will wait" not in site.deploy(2)
-        updated = site.tasks()
-        assert [name for name in names if updated[name] == before[name]] == []
-        assert {updated[name][0] for name in filter(is_own, names)} == {"e1"}
-
-        site.swarm.ask("node update --availability drain --wait e1")
-        pinned = [name for name in names if is_own(name) and name.startswith("db")]
-        hosts = {name: "e2" for name in names if name not in pinned}
-        site.expect("all but the databases on their own disks have moved", hosts)
-        site.swarm.ask("node update --availability active e1")
-        site.expect("those databases return", hosts := hosts | dict.fromkeys(pinned, "e1"))
-        left = [row["LeftBehindBy"] for row in site.swarm.rows("volume ls") if row["LeftBehindBy"]]
-        assert sorted(left) == ["s_web-engine-volume.1", "s_web-volume.1"]
-
-        lab.shutdown("e2")
-        site.engines["e2"].stop()
-        movable = [name for name in names if name.startswith("web") and not is_own(name)]
-        eventually(
-            lambda: all(site.tasks().get(name, "-")[0] == "e1" for name in movable), "shared data moves"
-        )
-        lab.boot("e2", wait=False)
-        site.equip("e2")
-        eventually(lambda: site.tasks().keys() == set(names), "all services run again")
-        assert {site.tasks()[name][0] for name in filter(is_own, names) if name not in pinned} == {"e2"}
-        eventually(lambda: run_cli_on(lab, "m1", "status").status == 0, "status passes")
-        for name in (each for each in names if "shared" in each or each.endswith("external")):
-            starts = (folder / "server" / name / "starts").read_text().split()
-            assert starts[0].startswith(before[name][1])
-            assert starts[-1].startswith(site.tasks()[name][1])
+@pytest.mark.parametrize("is_upgraded", [False, True], ids=["previous", "upgraded"])
+def test_upgrade_changes_only_where_single_writers_go(tmp_path_factory, is_upgraded):
+    previous, folder = install_release(PREVIOUS).parent, tmp_path_factory.mktemp("storage")
+    with running_site(folder, with_engines=True, programs=previous) as site:
+        stack = Stack(site, folder, previous)
+        if is_upgraded:
+            stack.upgrade()
+        staying = STAY if is_upgraded else STAYED
+        stack.check(stack.updated(), staying["update"])
+        stack.check(stack.drained(), staying["drain"])
+        # Those that a drain moves wait only until their node has confirmed that the old task is gone.
+        stack.check(stack.shut_down(), staying["reboot"], free_afterwards=stateful(KINDS) - staying["drain"])
+        stack.check(stack.worker_stopped(), staying["stopped worker"])
+        assert stack.announcements() == [ANNOUNCED] * is_upgraded
