@@ -229,7 +229,10 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             Part("wheel-raft", _COMPILED_RAFT, labs=0),
         ]
     ],
-    "test-applications": [[Part("applications", "applications", needs_esp=True)]],
+    "test-applications": [
+        [Part("applications", "applications", "kernel")],
+        [Part("default-safety", "applications", "-kernel", options="-s")],
+    ],
     "test-migration": [[Part("migration", "migration", "kernel", options="-s", lab_kernel="qemu")]],
     "test-engine": [[Part("engine", "engine parity", "-kernel")]],
     "test-compose": [[Part("compose", "compose", options="-s")]],

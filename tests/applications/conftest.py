@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
+from pathlib import Path
 
 import pytest
 from tests.applications.images import IMAGES, LAYERS, store
+from tests.applications.ledger import Witness
 from tests.e2e.labs import Swarm
 from tests.support import registries
 
@@ -28,6 +31,12 @@ def swarm(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
             made.ask("swarm update --dispatcher-heartbeat 30s")  # unpacking keeps the one CPU busy
             made.ask("network create --opt encrypted apps")
             yield made
+
+
+@pytest.fixture
+def witness(tmp_path: Path) -> Iterator[Witness]:
+    with closing(Witness(tmp_path)) as made:
+        yield made
 
 
 @pytest.fixture(autouse=True)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 from tests.support import registries
-from tests.unit.image_layouts import Layout
+from tests.unit.image_layouts import Layout, file, packed
 
 LAYERS = Path(__file__).parents[2] / "out/applications"
 IMAGES: dict[str, dict[str, Any]] = {
@@ -44,6 +46,16 @@ def write_layout(folder: Path, name: str) -> None:
     layout, kind = Layout(folder), {"mediaType": "application/vnd.oci.image.layer.v1.tar"}
     layers = (layout.blob((LAYERS / f"{each}.tar").read_bytes()) | kind for each in ("base", name))
     layout.finish(*layers, config=IMAGES[name])
+
+
+def write_archive(path: Path, name: str) -> None:
+    """Write an image as `docker save` does, for `docker load` and `swarmnet image load`."""
+    layers = {f"{each}.tar": (LAYERS / f"{each}.tar").read_bytes() for each in ("base", name)}
+    root = {"type": "layers", "diff_ids": [f"sha256:{sha256(each).hexdigest()}" for each in layers.values()]}
+    config = {"architecture": "amd64", "os": "linux", "config": IMAGES[name], "rootfs": root}
+    manifest = [{"Config": "config.json", "RepoTags": [f"{name}:latest"], "Layers": list(layers)}]
+    documents = {"config.json": json.dumps(config).encode(), "manifest.json": json.dumps(manifest).encode()}
+    path.write_bytes(packed([file(*each) for each in (layers | documents).items()]))
 
 
 def store(folder: Path, name: str) -> None:

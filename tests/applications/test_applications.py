@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.applications.images import ETCD_OPTIONS, PostgresClient
-from tests.applications.ledger import RECOVERY_S, WITNESSED_POSTGRES, Ledger, cli, witness_options
+from tests.applications.ledger import RECOVERY_S, WITNESSED_POSTGRES, Ledger, Witness, cli, witness_options
 from tests.e2e.labs import Swarm
 from tests.support.port_forwarding import forwarding
 from tests.support.waiting import eventually
@@ -70,11 +70,11 @@ def test_etcd_members_find_each_other_before_they_are_healthy(swarm: Swarm) -> N
 
 # The last test of the lab, because the power cut also ends the registry.
 @pytest.mark.timeout(2400)
-def test_stateful_postgres_loses_no_row_and_never_runs_twice(swarm: Swarm, tmp_path: Path) -> None:
+def test_postgres_loses_no_row_and_never_runs_twice(swarm: Swarm, witness: Witness) -> None:
     data = "--mount source=ledger,target=/var/lib/postgresql/data --env NODE={{.Node.Hostname}}"
     server = f"postgres -c {shlex.quote(WITNESSED_POSTGRES)}"
-    cli(swarm, f"service create --name ledger --stateful {witness_options(tmp_path)} {data} {server}")
-    lab, ledger = swarm.lab, Ledger(swarm, tmp_path, "ledger")
+    cli(swarm, f"service create --name ledger {witness_options(witness, read_only=True)} {data} {server}")
+    lab, ledger = swarm.lab, Ledger(swarm, witness, "ledger")
     home = ledger.home
     # These tasks make the other worker the scheduler's first choice.
     swarm.ask(f"service create --name ballast --replicas 2 --constraint node.hostname=={home} host sleep 1d")
@@ -88,7 +88,7 @@ def test_stateful_postgres_loses_no_row_and_never_runs_twice(swarm: Swarm, tmp_p
         return any(task["CurrentState"].startswith("Pending") and home in task["Error"] for task in tasks)
 
     swarm.ask(f"node update --availability drain {home}")
-    eventually(lambda: waits_for_home() and not ledger.is_running(), "the task waits", RECOVERY_S)
+    eventually(lambda: waits_for_home() and not witness.is_running(), "the task waits", RECOVERY_S)
     swarm.ask(f"node update --availability active {home}")
     ledger.check(starts=3)
 
@@ -105,13 +105,13 @@ def test_stateful_postgres_loses_no_row_and_never_runs_twice(swarm: Swarm, tmp_p
     ledger.check(starts=3)
 
     lab.shutdown(home)
-    assert not ledger.is_running()
+    assert not witness.is_running()
     lab.boot(home)
     ledger.check(starts=4)
 
     others = [host.name for host in lab.hosts if host.name != home]
     lab.power_off(home, *others)
-    assert not ledger.is_running()
+    assert not witness.is_running()
     lab.boot(*others)
     eventually(is_down, "the late host is marked down", RECOVERY_S, ignoring=(AssertionError,))
     lab.boot(home)

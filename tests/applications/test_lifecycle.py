@@ -2,35 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 from pathlib import Path
 
 import pytest
-from tests.applications.ledger import RECOVERY_S, WITNESSED_POSTGRES, Ledger, cli
+from tests.applications.ledger import RECOVERY_S, Ledger, Witness, cli, describe_server, write_stack
 from tests.e2e.labs import Swarm, run_cli_on
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.applications, pytest.mark.kernel, pytest.mark.timeout(2400)]
 
 PAGE = Path(__file__).parents[2] / "docs/volume-backups.md"
-STACK = """
-services:
-  {name}:
-    image: postgres
-    entrypoint: [sh, -c, {script}]
-    environment: ["NODE={{{{.Node.Hostname}}}}"]
-    networks: {{apps: {{aliases: [ledger]}}}}
-    volumes: ["data:/var/lib/postgresql/data", "{witness}:/witness"]
-    deploy:
-      labels:
-        swarmnet.stateful: true
-networks:
-  apps: {{external: true}}
-volumes:
-  data:
-"""
 STOP, START = "1. Stop the service", "3. Start the service"
 
 
@@ -45,10 +28,10 @@ def commands_under(heading: str) -> str:
 class Shop:
     """The stack `shop`. No constraint holds its database, whose node is always the busiest."""
 
-    def __init__(self, swarm: Swarm, folder: Path) -> None:
-        self._swarm, self._folder = swarm, folder
+    def __init__(self, swarm: Swarm, witness: Witness) -> None:
+        self._swarm, self._witness, self._folder = swarm, witness, witness.folder
         self._deploy("old", "--detach=false")
-        self._ledger = Ledger(swarm, folder, "shop_old")
+        self._ledger = Ledger(swarm, witness, "shop_old")
         self._starts = 0
         self._job = ""
         home = f"--constraint node.hostname=={self._ledger.home}"
@@ -127,7 +110,7 @@ class Shop:
         self._swarm.lab.power_off(self._ledger.home)
         self._follow("After the host was lost")
         (self._ledger.home,) = {"w1", "w2"} - {self._ledger.home}
-        (self._folder / "starts").write_text("")
+        self._witness.forget_starts()
         self._starts = 0
         self._follow(STOP, "Restore", START)
         self._check_restarted(new_rows=0)
@@ -135,14 +118,13 @@ class Shop:
         self._ledger.check(starts=self._starts)
 
     def _deploy(self, name: str, options: str = "") -> None:
-        file, script = self._folder / "stack.yml", json.dumps(WITNESSED_POSTGRES.replace("$", "$$"))
-        file.write_text(STACK.format(name=name, script=script, witness=self._folder))
+        write_stack(file := self._folder / "stack.yml", {name: describe_server(self._witness, "data")})
         self._swarm.ask(f"stack deploy -c {file} {options} shop")
 
     def _check_restarted(self, new_rows: int = 20) -> None:
         self._starts += 1
-        eventually(lambda: len(self._ledger.starts()) >= self._starts, "the server starts", RECOVERY_S)
-        assert self._ledger.starts()[-1] == f"alone on {self._ledger.home}"
+        eventually(lambda: len(self._witness.starts()) >= self._starts, "the server starts", RECOVERY_S)
+        assert self._witness.starts()[-1] == f"alone on {self._ledger.home}"
         self._ledger.await_server()
         self._ledger.check(starts=self._starts, new_rows=new_rows)
 
@@ -169,8 +151,8 @@ class Shop:
         return self._swarm.lab.run("m1", ["sh", "-ec", "\n".join(script)], timeout_s=RECOVERY_S)
 
 
-def test_postgres_loses_no_row_to_everyday_commands(swarm: Swarm, tmp_path: Path) -> None:
-    shop = Shop(swarm, tmp_path)
+def test_postgres_loses_no_row_to_everyday_commands(swarm: Swarm, witness: Witness) -> None:
+    shop = Shop(swarm, witness)
     shop.rename()
     shop.redeploy()
     shop.rejoin()
