@@ -2646,6 +2646,7 @@ class Mount(_message.Message):
     VOLUME_OPTIONS_FIELD_NUMBER: _builtins.int
     VOLUME_LABELS_FIELD_NUMBER: _builtins.int
     VOLUME_NOCOPY_FIELD_NUMBER: _builtins.int
+    VOLUME_SUBPATH_FIELD_NUMBER: _builtins.int
     type: Global___MountType.ValueType
     source: _builtins.str
     """volume: its name, or empty for an anonymous one; bind: absolute path"""
@@ -2662,6 +2663,8 @@ class Mount(_message.Message):
     """empty = local; other drivers need a Docker engine"""
     volume_nocopy: _builtins.bool
     """do not fill a new volume from the image"""
+    volume_subpath: _builtins.str
+    """an existing path in a named volume, to mount instead of all of it"""
     @_builtins.property
     def volume_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """driver options; for local: type, device, o (core/orchestrator/mounts.py)"""
@@ -2684,10 +2687,11 @@ class Mount(_message.Message):
         volume_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         volume_labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         volume_nocopy: _builtins.bool = ...,
+        volume_subpath: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind_propagation", b"bind_propagation", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs_mode", b"tmpfs_mode", "tmpfs_size_bytes", b"tmpfs_size_bytes", "type", b"type", "volume_driver", b"volume_driver", "volume_labels", b"volume_labels", "volume_nocopy", b"volume_nocopy", "volume_options", b"volume_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind_propagation", b"bind_propagation", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs_mode", b"tmpfs_mode", "tmpfs_size_bytes", b"tmpfs_size_bytes", "type", b"type", "volume_driver", b"volume_driver", "volume_labels", b"volume_labels", "volume_nocopy", b"volume_nocopy", "volume_options", b"volume_options", "volume_subpath", b"volume_subpath"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -52,7 +52,7 @@ PUBLIC = {
     "Resources": "nano_cpus memory_bytes pids generic swap_bytes swappiness",
     "Mount": (
         "type source target read_only tmpfs_size_bytes tmpfs_mode bind_propagation volume_driver "
-        "volume_labels volume_nocopy"
+        "volume_labels volume_nocopy volume_subpath"
     ),
     "HealthCheck": "interval timeout retries start_period start_interval",
     "FileReference": "id name target uid gid mode",
