@@ -2127,6 +2127,7 @@ class ServiceView(_message.Message):
     STALE_READERS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     STATEFUL_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
     desired: _builtins.int
     """the number of tasks that should be running now"""
     running: _builtins.int
@@ -2170,6 +2171,10 @@ class ServiceView(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """only from ScaleService. Since 0.7.0"""
 
+    @_builtins.property
+    def health(self) -> Global___ServiceHealth:
+        """since 0.9.0"""
+
     def __init__(
         self,
         *,
@@ -2186,14 +2191,79 @@ class ServiceView(_message.Message):
         stale_readers: _abc.Iterable[Global___SlotOnNode] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         stateful: _builtins.bool = ...,
+        health: Global___ServiceHealth | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "stale_readers", b"stale_readers", "stateful", b"stateful", "volume_waits", b"volume_waits", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "health", b"health", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "stale_readers", b"stale_readers", "stateful", b"stateful", "volume_waits", b"volume_waits", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ServiceView: _TypeAlias = ServiceView  # noqa: Y015
+
+@_typing.final
+class ServiceHealth(_message.Message):
+    """The verdict on a service that `swarmnet status`, the metrics and the dashboard show."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _State:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ServiceHealth._State.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        STATE_UNSPECIFIED: ServiceHealth._State.ValueType  # 0
+        STATE_OK: ServiceHealth._State.ValueType  # 1
+        """each task runs, or has completed and needs no restart"""
+        STATE_UPDATING: ServiceHealth._State.ValueType  # 2
+        """likewise, during an update or a rollback"""
+        STATE_WARNING: ServiceHealth._State.ValueType  # 3
+        """likewise, but a task failed recently or is blocked, or an update is paused"""
+        STATE_STARTING: ServiceHealth._State.ValueType  # 4
+        """tasks are missing, and nothing is known to keep them from starting"""
+        STATE_BROKEN: ServiceHealth._State.ValueType  # 5
+        """tasks are missing because they fail or are blocked, or they keep ending"""
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    STATE_UNSPECIFIED: ServiceHealth.State.ValueType  # 0
+    STATE_OK: ServiceHealth.State.ValueType  # 1
+    """each task runs, or has completed and needs no restart"""
+    STATE_UPDATING: ServiceHealth.State.ValueType  # 2
+    """likewise, during an update or a rollback"""
+    STATE_WARNING: ServiceHealth.State.ValueType  # 3
+    """likewise, but a task failed recently or is blocked, or an update is paused"""
+    STATE_STARTING: ServiceHealth.State.ValueType  # 4
+    """tasks are missing, and nothing is known to keep them from starting"""
+    STATE_BROKEN: ServiceHealth.State.ValueType  # 5
+    """tasks are missing because they fail or are blocked, or they keep ending"""
+
+    STATE_FIELD_NUMBER: _builtins.int
+    COMPLETED_FIELD_NUMBER: _builtins.int
+    CRASH_FIELD_NUMBER: _builtins.int
+    CRASH_LOOP_FIELD_NUMBER: _builtins.int
+    state: Global___ServiceHealth.State.ValueType
+    completed: _builtins.int
+    """those of the `desired` tasks that have completed and need no restart; 0 for a job"""
+    crash: _builtins.str
+    """how the program ended last, if one has ended when it should not and has not recovered"""
+    crash_loop: _builtins.bool
+    """a task runs, but not yet for longer than those that kept ending in its slot"""
+    def __init__(
+        self,
+        *,
+        state: Global___ServiceHealth.State.ValueType = ...,
+        completed: _builtins.int = ...,
+        crash: _builtins.str = ...,
+        crash_loop: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed", b"completed", "crash", b"crash", "crash_loop", b"crash_loop", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ServiceHealth: _TypeAlias = ServiceHealth  # noqa: Y015
 
 @_typing.final
 class SlotOnNode(_message.Message):
