@@ -57,6 +57,16 @@ groups:
         annotations:
           summary: "{{ $value }} workers are down"
           fix: "Run `swarmnet status` to list them. Remove permanently lost workers with `swarmnet node rm`."
+      - alert: SwarmnetServiceBroken
+        # A crash loop also passes through `starting`. A long update of a sound service is never `broken`.
+        expr: >-
+          max by (service) (swarmnet_service_problem)
+          and on (service) max_over_time(swarmnet_service_problem{state="broken"}[2m])
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The tasks of service {{ $labels.service }} keep ending, or cannot start"
+          fix: "Run `swarmnet status` for the cause, and `swarmnet service logs {{ $labels.service }}` for the tasks' output."
       - alert: SwarmnetSlotWaitsForData
         expr: max by (service) (swarmnet_waiting_slots) > 0
         labels: {severity: warning}

@@ -215,3 +215,23 @@ tests:
       - series: swarmnet_worker_session_up{instance="w1"}
         values: 1 1 0x10
     promql_expr_test: *no_leader
+  # Only a service that stays broken alerts: not a long update, nor one that has recovered.
+  - interval: 30s
+    input_series:
+      - series: swarmnet_service_problem{instance="m1", service="loop", state="broken"}
+        values: 1x4 stale 1x6
+      - series: swarmnet_service_problem{instance="m1", service="loop", state="starting"}
+        values: _x5 1 stale
+      - series: swarmnet_service_problem{instance="m1", service="updated", state="starting"}
+        values: 1x12
+      - series: swarmnet_service_problem{instance="m1", service="recovered", state="broken"}
+        values: 1x8 stale
+    alert_rule_test:
+      - {eval_time: 4m, alertname: SwarmnetServiceBroken}
+      - eval_time: 5m
+        alertname: SwarmnetServiceBroken
+        exp_alerts:
+          - exp_labels: {severity: warning, service: loop}
+            exp_annotations:
+              summary: The tasks of service loop keep ending, or cannot start
+              fix: "Run `swarmnet status` for the cause, and `swarmnet service logs loop` for the tasks' output."

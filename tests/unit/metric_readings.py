@@ -37,9 +37,10 @@ def manager_reading() -> of_manager.Reading:
     scope = types.KeyScope(meta=types.Meta(id="gossip"))
     scope.due_at.FromSeconds(9)
     task = types.Task(meta=types.Meta(id="task"), state=types.TASK_STATE_RUNNING)
-    for item in (node, scope, task):
+    service = types.Service(meta=types.Meta(id="web"), spec=types.ServiceSpec(name="web", replicas=1))
+    for item in (node, scope, task, service):
         put(state, item)
-    swarm = asyncio.run(of_manager.read_swarm(state, lambda _: ("node",)))
+    swarm = asyncio.run(of_manager.read_swarm(state, lambda _: ("node",), 0))
     swarm = replace(
         swarm, conditions={("w2", "blocked", "w1", "UDP port 4789"): 1}, waiting_slots={("db",): 1}
     )

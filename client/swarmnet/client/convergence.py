@@ -19,7 +19,8 @@ from swarmnet.core.orchestrator.failure_advice import (
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.mounts import is_single_writer
 from swarmnet.core.orchestrator.restarts import may_restart
-from swarmnet.core.orchestrator.task_display import state_name, task_name
+from swarmnet.core.orchestrator.service_health import has_completed
+from swarmnet.core.orchestrator.task_display import state_name, task_message, task_name
 from swarmnet.core.orchestrator.tasks import is_ended, is_running
 
 SCHEDULING_S: Final = 1.0
@@ -57,6 +58,8 @@ class Convergence:
         """`watched` is true during a rolling update, in which the managers monitor new tasks themselves."""
         self._service = types.Service()
         self._requested: types.ServiceSpec | None = None
+        self.health = control_pb2.ServiceHealth()
+        """The managers' verdict when the service was last read."""
         self._desired = 0
         self._uncounted: set[Place] = set()
         """The places that were unreachable when `_desired` was read, which omits them."""
@@ -96,6 +99,10 @@ class Convergence:
     def service(self) -> types.Service:
         return self._service
 
+    @property
+    def tasks(self) -> Iterable[types.Task]:
+        return self._tasks.values()
+
     def requests(self) -> tuple[control_pb2.GetRequest, control_pb2.ListTasksRequest]:
         """Return the requests for the service and the tasks that `take` needs."""
         return control_pb2.GetRequest(ref=self.service_id), control_pb2.ListTasksRequest(
@@ -108,6 +115,7 @@ class Convergence:
 
     def take(self, view: control_pb2.ServiceView, tasks: Iterable[types.Task]) -> None:
         self._service, self._desired = view.service, view.desired + view.completed
+        self.health = view.health
         self._changed.update(self._in_place)
         self._tasks, self._in_place = {}, {}
         for task in tasks:
@@ -180,7 +188,7 @@ class Convergence:
             return False
         if self._given_up:
             task = min((self._current[place] for place in self._given_up), key=age_of)
-            name, why = self._service.spec.name, task.message or state_name(task.state).lower()
+            name, why = self._service.spec.name, task_message(task) or state_name(task.state).lower()
             raise FailedPrecondition(
                 f"task {task_name(name, task.slot, task.node_id)} will not be restarted: {why}",
                 hint=f"{self.advice()} Restart it with "
@@ -248,10 +256,8 @@ class Convergence:
 
     def _is_converged(self, task: types.Task) -> bool:
         """Report whether the task has completed and needs no restart, or is running and not a job's."""
-        done, spec = task.state == types.TASK_STATE_COMPLETE, self._service.spec
-        if is_job(spec):
-            return done
-        return is_running(task) or (done and spec.restart.condition != types.RESTART_CONDITION_ANY)
+        spec = self._service.spec
+        return has_completed(task, spec) or (is_running(task) and not is_job(spec))
 
     def _wanted(self) -> int:
         if self._service.spec.mode in REPLICATED:

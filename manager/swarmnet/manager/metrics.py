@@ -15,8 +15,11 @@ from prometheus_client.core import (
 )
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.control_pb2 import ServiceHealth
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
 from swarmnet.core.network.faults.conditions import current, kind_name, subject_of
+from swarmnet.core.orchestrator.service_health import is_problem
+from swarmnet.core.orchestrator.service_view import service_view
 from swarmnet.core.orchestrator.slots.volumes.waits import waiting_tasks
 from swarmnet.core.orchestrator.task_table import all_tasks
 from swarmnet.core.store.state import State
@@ -57,9 +60,10 @@ class SwarmReading:
     lifetime_s: float
     conditions: Mapping[tuple[str, str, str, str], int] = field(default_factory=dict)
     waiting_slots: Mapping[tuple[str], int] = field(default_factory=dict)
+    service_problems: Mapping[tuple[str, str], int] = field(default_factory=dict)
 
 
-async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) -> SwarmReading:
+async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]], now_s: float) -> SwarmReading:
     """Collect the swarm's metric values from the local state, yielding to the event loop in between.
 
     `waiting_for` returns the nodes that a scope's rotation waits for, which only the leader knows.
@@ -88,6 +92,11 @@ async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) 
     services = (each for each in list(state.all(types.Service)) if each.spec.mounts or each.spec.stateful)
     slots = {(each.spec.name,): len(waiting_tasks(state, each)) async for each in in_slices(services)}
     return SwarmReading(
+        service_problems={
+            (each.spec.name, ServiceHealth.State.Name(health.state).removeprefix("STATE_").lower()): 1
+            async for each in in_slices(list(state.all(types.Service)))
+            if is_problem(health := service_view(state, each, now_s).health)
+        },
         waiting_slots={name: count for name, count in slots.items() if count},
         workers=_by_state_name(types.NodeState, "NODE_STATE_", +workers),
         tasks=_by_state_name(types.TaskState, "TASK_STATE_", tasks) | unreachable,
@@ -164,6 +173,12 @@ def _swarm_metrics(swarm: SwarmReading) -> Iterator[Metric]:
     yield gauges("tasks", "Tasks of the swarm; `unreachable` on a silent node.", ("state",), swarm.tasks)
     yield gauges(
         "waiting_slots", "Slots that wait for their data or its node.", ("service",), swarm.waiting_slots
+    )
+    yield gauges(
+        "service_problem",
+        "1 while `swarmnet status` reports the service, which is `starting` or `broken`.",
+        ("service", "state"),
+        swarm.service_problems,
     )
     yield gauges("certificate_expiry_timestamp_seconds", "Certificate expiry time.", ("node",), ends_s)
     yield GaugeMetricFamily(

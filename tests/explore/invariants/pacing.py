@@ -5,6 +5,7 @@ Times come from the managers' records and have only lower bounds, which a slow m
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 from typing import Final
 
@@ -28,7 +29,27 @@ def restarts_follow_conditions(trial: Trial) -> Waits:
     failure = trial.dice.choice(["exit 1", "kill -9 $$"])
     cases = ("none", failure, 1), ("on-failure", "true", 1), ("on-failure", failure, 2), ("any", "true", 2)
     options = "--restart-delay=0s --restart-max-attempts=1 --restart-condition="
-    yield from _ends_after(trial, {trial.create(options + e, program): count for e, program, count in cases})
+    created = {trial.create(options + e, program): (e, program, count) for e, program, count in cases}
+    yield from _ends_after(trial, {name: count for name, (_, _, count) in created.items()})
+    if trial.swarm.model.outdated:  # 0.8.0 takes a completed one-shot for a problem
+        return
+    out = trial.swarm.attempt("status").out
+    for name, (condition, program, _) in created.items():
+        is_one_shot = program == "true" and condition != "any"
+        trial.check(f"`status` to name {name} unless it has completed: {out}", (name in out) != is_one_shot)
+
+
+def crash_loops_are_problems(trial: Trial) -> Waits:
+    """A server that keeps exiting with 0 stays a problem while one of its tasks runs."""
+    if trial.swarm.model.outdated:  # 0.8.0 only counts the running tasks
+        return
+    name = trial.create("--restart-delay=0s", "sleep 4")
+    yield from trial.until(
+        "three exits", lambda: sum(e.state == types.TASK_STATE_COMPLETE for e in trial.tasks(name)) >= 3
+    )
+    yield from trial.runs(name, 1)
+    out = trial.swarm.attempt("status").out
+    trial.check(f"`status` to name its exit: {out}", re.search(rf"{name} ./1 \([^)]*ended with 0\)", out))
 
 
 def attempts_are_counted(trial: Trial) -> Waits:
@@ -200,5 +221,6 @@ SCRIPTS: Final = (
     attempts_are_counted,
     jobs_limit_concurrency,
     restarts_follow_conditions,
+    crash_loops_are_problems,
     start_first_makes_room,
 )

@@ -34,6 +34,7 @@ def test_manager_exports_swarm_metrics() -> None:
     assert values["swarmnet_key_rotation_due_timestamp_seconds{'scope': 'gossip'}"] == 9
     assert values["swarmnet_key_rotation_waiting_nodes{'scope': 'gossip'}"] == 1
     assert values["swarmnet_certificate_expiry_timestamp_seconds{'node': 'w1'}"] == 7
+    assert values["swarmnet_service_problem{'service': 'web', 'state': 'starting'}"] == 1
     assert values["swarmnet_refused_calls_total{'reason': 'bad_token'}"] == 3
 
 

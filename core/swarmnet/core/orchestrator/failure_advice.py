@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.tasks import is_ended, is_running
 
 
 def has_crashed(task: types.Task) -> bool:
@@ -22,25 +21,10 @@ def has_crashed(task: types.Task) -> bool:
     return task.state == types.TASK_STATE_FAILED and not task.host_restarted
 
 
-def unresolved_crashes(tasks: Iterable[types.Task]) -> Iterator[types.Task]:
-    """Yield the last ended task of each slot, if that task crashed and the slot has not recovered."""
-    slots: dict[tuple[str, int | str], list[types.Task]] = {}
-    for task in sorted(tasks, key=_creation, reverse=True):
-        slots.setdefault((task.service_id, task.slot or task.node_id), []).append(task)
-    for history in slots.values():
-        newest, ended = history[0], [each for each in history if is_ended(each)]
-        if not ended or not has_crashed(ended[0]):
-            continue
-        # A task in a crash loop also runs for a while.
-        is_loop = len(ended) > 1 and has_crashed(ended[1]) and newest.spec_version == ended[0].spec_version
-        if is_loop or not is_running(newest):
-            yield ended[0]
-
-
 def was_last_failure_a_crash(tasks: Iterable[types.Task]) -> bool:
     """Report whether the newest task that failed had run, even if a rollback has replaced it since."""
     failed = [each for each in tasks if has_crashed(each) or each.state == types.TASK_STATE_REJECTED]
-    return bool(failed) and has_crashed(max(failed, key=_creation))
+    return bool(failed) and has_crashed(max(failed, key=creation_of))
 
 
 def logs_advice(service: str) -> str:
@@ -96,5 +80,5 @@ def paused_advice(service: str) -> str:
     )
 
 
-def _creation(task: types.Task) -> tuple[int, int]:
+def creation_of(task: types.Task) -> tuple[int, int]:
     return task.meta.created_at.ToNanoseconds(), task.meta.version

@@ -26,6 +26,11 @@ def starting_message(check_output: str) -> str:
     return f"{wording.TASK_STARTING}: {check_output}" if check_output else wording.TASK_STARTING
 
 
+def task_message(task: types.Task) -> str:
+    """Return the task's message. One that exited with 0 has none of its own."""
+    return task.message or ("the command ended with 0" if task.state == types.TASK_STATE_COMPLETE else "")
+
+
 def is_starting(task: types.Task) -> bool:
     """Report whether the task's process runs but has not passed its health check."""
     return task.state == types.TASK_STATE_PREPARING and reason_of(task) == types.TASK_REASON_STARTING

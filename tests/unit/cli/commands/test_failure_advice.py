@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from tests.unit import sample_swarm
 from tests.unit.fake_swarm import FakeSwarm, Host, make_host
+from tests.unit.sample_swarm import NOW_S
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -18,6 +19,7 @@ from swarmnet.cli.commands.progress import Screen
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.commands.service.image_update import ImageConvergence
 from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.text.timestamps import stamp
 
 LOGS, PS = "`swarmnet service logs web`", "`swarmnet service ps --no-trunc web`"
 SERVICE_ID = "s" * 25
@@ -70,7 +72,10 @@ HISTORIES = {
     "crashed": (True, [task(1, FAILED), task(2, PENDING)]),
     "exits with 0": (True, [task(1, COMPLETE), task(2, PENDING)]),
     "failed job": (True, [task(1, FAILED, spec=JOB)]),
-    "between two crashes": (True, [task(1, FAILED), task(2, FAILED), task(3, RUNNING)]),
+    "in a crash loop": (
+        True,
+        [task(1, FAILED), task(2, FAILED), task(3, FAILED), task(4, RUNNING, started_at=stamp(NOW_S))],
+    ),
     "failed beside its predecessor": (True, [task(1, RUNNING), task(2, FAILED, spec_version=1)]),
     "recovered": (False, [task(1, FAILED), task(2, RUNNING)]),
     "repaired": (False, [task(1, FAILED), task(2, FAILED), task(3, RUNNING, spec_version=1)]),
@@ -88,6 +93,35 @@ def test_status_and_service_ps_name_the_logs_only_while_a_program_fails(host: Ho
     listed, fix = host.swarmnet("service", "ps", "web"), status_of(host, "services")["Fix"]
     assert (listed.status, listed.err.count(LOGS), LOGS in listed.out) == (0, is_failing, False)
     assert (LOGS in fix, PS in fix) == (is_failing, True)
+
+
+@pytest.mark.parametrize(
+    ("condition", "state", "message"),
+    [
+        ("ON_FAILURE", "ok", "0 of 0 tasks of 1 service are running, and 1 has completed"),
+        ("NONE", "ok", "0 of 0 tasks of 1 service are running, and 1 has completed"),
+        ("ANY", "problem", "0 of 1 tasks of 1 service are running: web 0/1 (the command ended with 0)"),
+    ],
+)
+def test_status_takes_exit_status_0_for_a_problem_only_in_a_server(
+    host: Host, condition: str, state: str, message: str
+) -> None:
+    service = view()
+    service.service.spec.restart.condition = types.RestartCondition.Value(f"RESTART_CONDITION_{condition}")
+    serve(host, service, task(1, COMPLETE, spec=service.service.spec, desired_state=RUNNING))
+    row = status_of(host, "services")
+    assert (row["State"], row["Message"]) == (state, message)
+
+
+def test_status_reports_the_crash_loop_that_the_managers_see(host: Host) -> None:
+    service = view(running=1)
+    service.health.MergeFrom(
+        control.ServiceHealth(state=control.ServiceHealth.STATE_BROKEN, crash="exit 1", crash_loop=True)
+    )
+    serve(host, service)
+    row = status_of(host, "services")
+    assert (row["State"], LOGS in row["Fix"]) == ("problem", True)
+    assert row["Message"].endswith("web 1/1 (keeps restarting: exit 1)")
 
 
 def test_advice_quotes_the_service_name(host: Host) -> None:

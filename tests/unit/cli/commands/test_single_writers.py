@@ -41,7 +41,7 @@ def hosts_of(swarm, name="db"):
 
 
 def waiting_slots(swarm):
-    return asyncio.run(read_swarm(swarm.state, lambda _: ())).waiting_slots
+    return asyncio.run(read_swarm(swarm.state, lambda _: (), 0)).waiting_slots
 
 
 def fill(swarm, node):

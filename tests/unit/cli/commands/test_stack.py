@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -16,9 +18,11 @@ from tests.unit.local_raft import set_version
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.commands.stack.files import load_stack
+from swarmnet.cli.commands.stack.progress import wait_for_stack
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.network.rules.policy import attached_rules
 from swarmnet.manager.store import Store
 
@@ -239,6 +243,7 @@ def test_policy_is_enforced_after_the_rules_and_lifted_before(host: Host, swarm:
     [
         ("web- web- web- db+ web- web+", ""),
         ("db+ web- web- web-", "shop_web: a task failed 3 times: exit 1"),
+        ("db+ web0 web0 web0", "shop_web: a task failed 3 times: the command ended with 0"),
     ],
 )
 def test_deploy_waits_for_the_services(
@@ -252,11 +257,40 @@ def test_deploy_waits_for_the_services(
         task.state = task.desired_state = types.TASK_STATE_RUNNING
         if event.endswith("-"):
             task.state, task.message = types.TASK_STATE_FAILED, "exit 1"
+        elif event.endswith("0"):
+            task.state = types.TASK_STATE_COMPLETE
         host.fakes[0].events.put(control.WatchEvent(index=index, task=task))
     result = deploy(host, "--detach=false")
     assert (result.status, error in result.err) == (bool(error), True)
     assert ("`swarmnet service logs shop_web`" in result.err) == bool(error)
     assert result.out.endswith("verify: Stack shop converged\n") != bool(error)
+
+
+@pytest.mark.parametrize(("runs", "error"), [("1 1 1 recovered", ""), ("1 2 3 4", "failed 3 times: exit 1")])
+def test_deploy_does_not_take_a_run_of_a_crash_loop_for_success(
+    monkeypatch: pytest.MonkeyPatch, runs: str, error: str
+) -> None:
+    """Each read finds a running task, with the given number. Those before it have failed."""
+    monkeypatch.setattr("swarmnet.cli.commands.stack.progress.STABLE_S", 0)
+    reads = runs.split()
+
+    def load(self: Convergence, manager: object) -> None:
+        run = reads.pop(0)
+        states = [
+            *[types.TASK_STATE_FAILED] * (2 + int(run.replace("recovered", "1"))),
+            types.TASK_STATE_RUNNING,
+        ]
+        tasks = [
+            types.Task(meta={"id": f"t{i}"}, slot=1, state=state, desired_state=state, message="exit 1")
+            for i, state in enumerate(states)
+        ]
+        health = control.ServiceHealth(crash_loop=run != "recovered")
+        self.take(control.ServiceView(service={"spec": {"replicas": 1}}, health=health), tasks)
+
+    monkeypatch.setattr(Convergence, "load", load)
+    with pytest.raises(FailedPrecondition, match=error) if error else nullcontext():
+        wait_for_stack(Mock(), "shop", {"web": Convergence("id")}, quiet=True)
+    assert reads == []
 
 
 def test_stack_config_output_is_idempotent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -197,7 +197,7 @@ async def test_counts_omit_unreachable_tasks(api, swarm):
     add_global(swarm, **SILENT)
     view = await named("GetService", "db")(api)
     assert (view.running, view.desired) == (2, 2)
-    assert (await read_swarm(swarm.state, lambda _: ())).tasks == {("running",): 2, ("unreachable",): 1}
+    assert (await read_swarm(swarm.state, lambda _: (), 0)).tasks == {("running",): 2, ("unreachable",): 1}
     assert len((await api.GetTaskUsage(control.GetTaskUsageRequest(), NO_CONTEXT)).tasks) == 2
 
 

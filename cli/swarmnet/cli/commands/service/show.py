@@ -19,6 +19,7 @@ from swarmnet.cli.commands.service.view import (
     truncate_task,
 )
 from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.durations import now_s
 from swarmnet.cli.output.printing import (
     Row,
     check_pretty,
@@ -34,7 +35,8 @@ from swarmnet.cli.output.printing import (
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.filters import Filter
 from swarmnet.cli.parsing.groups import DockerCommand
-from swarmnet.core.orchestrator.failure_advice import logs_advice, unresolved_crashes
+from swarmnet.core.orchestrator.failure_advice import logs_advice
+from swarmnet.core.orchestrator.service_health import unresolved_crashes
 
 
 def find_service(session: Session, ref: str) -> control_pb2.ServiceView:
@@ -94,7 +96,7 @@ def fetch_task_rows(session: Session, answers: Iterable[control_pb2.ListTasksRes
     hostnames = {view.node.meta.id: view.node.hostname for view in nodes}
     tasks = {task.meta.id: task for answer in answers for task in answer.tasks}
     hints = {task_id: hint for answer in answers for task_id, hint in answer.hints.items()}
-    for task in unresolved_crashes(tasks.values()):
+    for task in unresolved_crashes(tasks.values(), now_s()):
         hints[task.meta.id] = ". ".join(filter(None, (hints.get(task.meta.id), logs_advice(task.spec.name))))
     return task_rows(tasks.values(), hostnames, hints)
 
