@@ -100,6 +100,7 @@ _NIGHTLY_E2E: Final = " ".join(
     (
         # tests/kernel/test_firewall.py
         "e2e/test_other_programs.py::test_unencrypted_networks_coexist_with_other_programs",
+        "e2e/test_dashboard_encrypted.py",  # test_dashboard_map.py, and unit/cli/dashboard
         "e2e/test_cluster_store_zookeeper_consul.py",  # kv, and the same lab with etcd
         "e2e/test_long_running_clients.py::test_example_survives_faults_expiry_and_a_rotation",
         "e2e/test_sick_worker.py",  # unit/worker/orchestrator/test_host_condition.py, and explore

@@ -22,6 +22,7 @@ _COMMAND: Final = (
     "--hide-scrollbars",
     "--remote-debugging-pipe",
 )
+_KEY_CODES: Final = {"Enter": 13, "Tab": 9}
 _WAIT_FOR: Final = """new Promise(done => {
   const look = () => { const found = (%s); if (found) { observer.disconnect(); done(found); } };
   const observer = new MutationObserver(look);
@@ -83,6 +84,13 @@ class Page:
     def open(self, url: str) -> None:
         self.call("Page.navigate", url=url)
 
+    def open_after_reload(self, url: str) -> None:
+        """Go to a URL that differs only in its fragment, and wait until the page has loaded itself again."""
+        self.call("Page.enable")
+        self.evaluate(f"void setTimeout(() => location.assign({json.dumps(url)}))")
+        while self._next_message("a reload").get("method") != "Page.frameNavigated":
+            pass
+
     def evaluate(self, expression: str) -> Any:
         """Evaluate a JavaScript expression and return its value, awaiting it if it is a promise."""
         answer = self.call("Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True)
@@ -96,7 +104,7 @@ class Page:
     def press(self, key: str) -> None:
         for kind in ("keyDown", "keyUp"):
             text = {"text": "\r"} if key == "Enter" and kind == "keyDown" else {}
-            code = {"windowsVirtualKeyCode": 13} if key == "Enter" else {}
+            code = {"windowsVirtualKeyCode": _KEY_CODES[key]} if key in _KEY_CODES else {}
             self.call("Input.dispatchKeyEvent", type=kind, key=key, code=key, **text, **code)
 
     def screenshot(self, file: Path) -> None:

@@ -14,8 +14,13 @@ from swarmnet.cli.dashboard.gauges import History, read
 from swarmnet.cli.dashboard.restarts import Restarts
 from swarmnet.cli.dashboard.snapshot import Snapshot
 from swarmnet.cli.dashboard.stream import Stream
+from swarmnet.cli.dashboard.tail import Tail
 from swarmnet.cli.dashboard.view import view
 from swarmnet.core.secret import SecretBytes
+
+
+def _tail(task: str) -> Tail:
+    return {"lines": [f"output of {task}"], "why": ""}
 
 
 @contextmanager
@@ -29,7 +34,7 @@ def served(first: Snapshot) -> Iterator[tuple[str, Callable[[Snapshot], None]]]:
 
     show(first)
     with (
-        server.Server(0, SecretBytes(b"token"), stream, lambda _: None) as http_server,
+        server.Server(0, SecretBytes(b"token"), stream, _tail) as http_server,
         patch.object(server, "now_s", return_value=NOW_S),
     ):
         threading.Thread(target=http_server.serve_forever, args=(0.01,), daemon=True).start()

@@ -1,25 +1,34 @@
-"""The dashboard's service map and key panel in a real browser, against synthetic swarms."""
+"""The dashboard's page in a real browser, against synthetic swarms."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import combinations
 from typing import NamedTuple
 
 import pytest
 from tests.e2e.browser import Page, browser
 from tests.e2e.dashboard_server import served
-from tests.unit.dashboard_swarm import EPOCH, THIRTY_SERVICES, THREE_TIERS, snapshot, with_flows
+from tests.unit.dashboard_swarm import EPOCH, THIRTY_SERVICES, THREE_TIERS, snapshot, with_exit, with_flows
+from tests.unit.sample_swarm import NOW_S
 
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.dashboard.snapshot import Snapshot
+from swarmnet.core.errors import Unavailable
 
 TWO_FRAMES = "new Promise(done => requestAnimationFrame(() => requestAnimationFrame(() => setTimeout(done))))"
 ILLEGIBLE_TEXT = """[...document.querySelectorAll('.card > *, .ports')].filter(text =>
   text.scrollWidth > text.clientWidth
   || parseFloat(getComputedStyle(text).fontSize) * text.getBoundingClientRect().width / text.offsetWidth < 10
 ).map(text => text.textContent)"""
+
+LONG_NAME = "production_payments_reconciliation_{}_worker_eu_central_{:02}"
+CUT_OFF = """[...document.querySelectorAll('.item b, aside, .details, .remarks, .title, html')]
+  .filter(each => each.scrollWidth > each.clientWidth).map(each => each.className || each.tagName)"""
+FOCUS = "document.activeElement.dataset.service ?? document.activeElement.ariaLabel"
 
 
 class Box(NamedTuple):
@@ -148,3 +157,112 @@ def test_only_encrypted_networks_show_keys_and_epochs_have_a_legend(page: Page) 
         page.press("Escape")
         page.wait_for("document.querySelectorAll('[data-scope]').length === 1")
         assert each_of(page, "time, .network .epoch") == []
+
+
+def test_old_data_is_dimmed_with_its_age_and_gets_no_verdict(page: Page) -> None:
+    swarm = with_exit(snapshot(3), types.RESTART_CONDITION_ANY)
+    with opened(page, swarm) as show:
+        assert each_of(page, ".verdict, .contact, .age, .remarks b") == ["1 problem", "Live", "services"]
+        show(replace(swarm, current_at=NOW_S - 120, expires_at=NOW_S + 1))  # then silence
+        page.wait_for("document.querySelector('.stale')")
+        shown = each_of(page, ".verdict, .contact, .age, .remarks b")
+        assert shown == ["This data is 2 min old", "No news from the managers"]
+        assert each_of(page, "main", "getComputedStyle(each).opacity") == ["0.6"]
+        assert "leader" not in each_of(page, ".managers small, aside td")
+
+        show(replace(swarm, expires_at=NOW_S, errors=[Unavailable("nobody answers", hint="Start one.")]))
+        page.wait_for("document.querySelector('.remarks')")
+        assert each_of(page, ".verdict, .remarks b") == ["dashboard"]
+        show(snapshot(3))
+        page.wait_for("document.querySelector('.verdict')?.textContent === 'Healthy'")
+        assert each_of(page, ".stale, .age") == []
+
+
+def test_new_url_of_a_restarted_dashboard_works_in_the_same_tab(page: Page) -> None:
+    with served(snapshot(3)) as (url, _):
+        page.open(url.replace("#token", "#earlier"))
+        page.wait_for("document.querySelector('.contact')?.textContent.includes('expired')")
+        assert each_of(page, ".verdict") == []
+        page.open_after_reload(url)
+        page.wait_for("document.querySelector('.contact')?.textContent === 'Live'")
+        page.open("about:blank")
+
+
+def test_server_that_exits_with_0_shows_its_exit_and_log_and_a_one_shot_is_completed(page: Page) -> None:
+    with opened(page, with_exit(snapshot(3), types.RESTART_CONDITION_ANY)) as show:
+        assert each_of(page, "li:first-child > .service.broken em") == ["the command ended with 0"]
+        click(page, ".service b", "jobs")
+        assert page.wait_for("document.querySelector('.log pre')?.textContent") == "output of jobs1"
+        show(with_exit(snapshot(3), types.RESTART_CONDITION_NONE))
+        page.wait_for("document.querySelector('[data-service=jobs].ok')")
+        assert each_of(page, ".verdict, [data-service=jobs] small") == ["Healthy", "completed · host"]
+        assert each_of(page, ".problems button") == ["Log"]
+
+
+def with_long_names() -> Snapshot:
+    names = [LONG_NAME.format(kind, i) for kind in ("a", "b") for i in range(3)]
+    swarm = with_flows(snapshot(3), " ".join(f"{each}!web:80" for each in names))
+    for name, network, key in zip(names, swarm.swarm.networks, swarm.swarm.keys[1:], strict=False):
+        network.name = key.name = name
+    swarm.swarm.services[-1].running = 0
+    return swarm
+
+
+@pytest.mark.parametrize("width", [1280, 390])
+def test_long_names_are_shown_whole(page: Page, width: int) -> None:
+    with opened(page, with_long_names(), width):
+        for selector, name in (".service b", LONG_NAME.format("b", 2)), (".workers b", "w1"):
+            click(page, selector, name)
+            assert (each_of(page, ".details", "each.ariaLabel"), page.evaluate(CUT_OFF)) == ([name], [])
+        click(page, ".network b", LONG_NAME.format("a", 0))
+        assert len(set(each_of(page, ".card b"))) == 7
+        assert page.evaluate(CUT_OFF) == []
+
+
+@pytest.mark.parametrize(("selector", "name"), [(".network b", "payments"), (".workers b", "w3")])
+def test_removing_the_selected_object_ends_the_selection(page: Page, selector: str, name: str) -> None:
+    with opened(page, snapshot(3)) as show:
+        click(page, selector, name)
+        smaller = snapshot(2)
+        show(replace(smaller, swarm=replace(smaller.swarm, networks=smaller.swarm.networks[:1])))
+        page.wait_for("document.querySelectorAll('.network, .workers .node').length === 3")
+        assert (each_of(page, ".dim, .faint"), each_of(page, ".workers .tunnel text")) == ([], [str(EPOCH)])
+
+
+def test_focus_enters_the_details_and_returns(page: Page) -> None:
+    with opened(page, snapshot(3)):
+        page.evaluate("document.querySelector('[data-service=api]').focus()")
+        page.press("Enter")
+        page.wait_for("document.querySelector('.details')")
+        page.press("Tab")
+        assert page.evaluate(FOCUS) == "Close"
+        page.press("Escape")
+        page.wait_for("!document.querySelector('.details')")
+        assert page.evaluate(FOCUS) == "api"
+
+        page.press("/")
+        page.call("Input.insertText", text=" cache ")
+        assert page.wait_for("document.querySelector('.details')?.ariaLabel") == "cache"
+        assert page.evaluate("document.activeElement.value") == " cache "
+
+
+def test_flows_have_an_age_and_one_that_is_allowed_now_leaves_the_denied_ones(page: Page) -> None:
+    swarm = with_flows(snapshot(3), "web!cache:6379 web!api:80 web>api:80")
+    swarm.flows["net1"].flows[-1].last_seen.seconds += 150
+    with opened(page, swarm):
+        click(page, ".network b", "backend")
+        assert each_of(page, ".flows li") == ["web → cache 6379/tcp: denied 5 min ago"]
+        click(page, ".card b", "api")
+        assert each_of(page, ".flows li") == [
+            "web → api 80/tcp: denied 5 min ago, allowed since",
+            "web → api 80/tcp: allowed 2 min ago",
+        ]
+
+
+def test_drained_worker_stands_out(page: Page) -> None:
+    swarm = snapshot(3)
+    swarm.swarm.nodes[3].node.availability = types.AVAILABILITY_DRAIN
+    with opened(page, swarm):
+        drained, *others = each_of(page, ".workers .node", "getComputedStyle(each).borderColor")
+        assert drained not in others
+        assert each_of(page, "[data-node=w1]", "each.ariaLabel") == ["w1, drained, 2 tasks"]

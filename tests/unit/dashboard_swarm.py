@@ -75,6 +75,8 @@ def snapshot(workers: int) -> Snapshot:
         control.GetEncryptionResponse(nodes=list(_kernels({ids[name]: held[name] for name in held}))),
         _health([each.node for each in nodes[3:]], NOW_S + 30),
         _health([each.node for each in nodes[3:]], NOW_S + 15),
+        current_at=NOW_S,
+        expires_at=NOW_S + 3600,
     )
 
 
@@ -101,6 +103,7 @@ def with_flows(swarm: Snapshot, application: str, network: str = "backend") -> S
                 port=int(port),
                 verdict=_VERDICTS[verdict],
                 egress="." in destination,
+                last_seen=stamp(NOW_S - 300),
             )
     services = list(swarm.swarm.services)
     for name in sorted(names - set(SERVICES)):
@@ -126,6 +129,24 @@ def crash(swarm: Snapshot, service: str, times: int, message: str) -> None:
     swarm.tasks.extend(ended)
     task.state, task.message = types.TASK_STATE_PENDING, TASK_RESTART_DELAY
     next(each for each in swarm.swarm.services if each.service.spec.name == service).running -= 1
+
+
+def with_exit(swarm: Snapshot, condition: types.RestartCondition.ValueType) -> Snapshot:
+    """Return the snapshot with a task of the service `jobs` that has exited with 0."""
+    view = swarm.swarm.services[SERVICES.index("jobs")]
+    view.service.spec.restart.condition = condition
+    view.desired = view.service.spec.replicas = 1
+    task = types.Task(
+        meta=meta("jobs1"),
+        service_id="jobs",
+        slot=1,
+        node_id="w1-id",
+        spec=view.service.spec,
+        state=types.TASK_STATE_COMPLETE,
+        desired_state=types.TASK_STATE_RUNNING,
+        state_at=stamp(NOW_S - 3),
+    )
+    return replace(swarm, tasks=[*swarm.tasks, task])
 
 
 def _node(name: str, role: types.Role.ValueType) -> control.NodeView:

@@ -27,7 +27,7 @@ export function NodeDetails({ node, task, view, close }: Props) {
   const [log, read] = useState(task);
   const open = node.tasks.find(({ id }) => id === log);
   return (
-    <section class="details" aria-label={node.name}>
+    <section class="details" aria-label={node.name} tabIndex={-1}>
       <h2>
         <Close close={close} />
         {node.name}
@@ -83,7 +83,7 @@ function Tunnels({ node, view }: { node: Node; view: View }) {
   }
   const named = (peers: number[]) => peers.sort((a, b) => a - b).map((i) => view.nodes[i]?.name ?? "?");
   return (
-    <table>
+    <table class="tunnels">
       <tbody>
         {[...alike.entries()].map(([key, { network, epoch, state, peers }]) => (
           <tr key={key} class={state}>

@@ -1,3 +1,5 @@
+import { useClock } from "./clock";
+import { rough } from "./rotations";
 import type { Edge, Graph, Verdict } from "./view";
 
 export const VERDICTS: Record<Verdict, string> = {
@@ -44,10 +46,11 @@ export function FlowCounts({ edges }: { edges: Edge[] }) {
   );
 }
 
-/** The flows of the selected service as text. Without a service, the flows that no rule allowed. */
-export function Flows({ graph, service }: { graph: Graph; service: string }) {
-  const edges = graph.edges.filter(({ source, destination, verdict, egress }) =>
-    service ? source === service || (destination === service && !egress) : verdict !== "allowed",
+/** The flows of the selected service as text. Without a service, the flows that no rule allowed, then or since. */
+export function Flows({ graph, service, ahead }: { graph: Graph; service: string; ahead: number }) {
+  const now = useClock(ahead);
+  const edges = graph.edges.filter(({ source, destination, verdict, egress, allowed_since }) =>
+    service ? source === service || (destination === service && !egress) : verdict !== "allowed" && !allowed_since,
   );
   const title = service ? `Flows of ${service}` : "Flows that no rule allowed";
   if (!edges.length) return null;
@@ -58,7 +61,10 @@ export function Flows({ graph, service }: { graph: Graph; service: string }) {
         {edges.map((edge) => (
           <li key={describe(edge)} class={`flow ${edge.verdict}`}>
             <Mark verdict={edge.verdict} />
-            {describe(edge)}
+            {describe(edge)}{" "}
+            <small>
+              {rough(now - edge.last_seen)} ago{edge.allowed_since && ", allowed since"}
+            </small>
           </li>
         ))}
       </ul>

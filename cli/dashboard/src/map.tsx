@@ -12,7 +12,8 @@ const LARGE = 10;
 /** Below this scale the text is hard to read, so the map scrolls instead. */
 const MIN_SCALE = 0.85;
 const MAX_SCALE = 1.15;
-const LINE_LENGTH = 16;
+const LINE = /.{1,16}$|.{1,15}[-_.]|.{16}/g;
+const LONGEST_NAME = 64;
 const SELF = "self ";
 const ROW = 16;
 
@@ -62,13 +63,10 @@ function portLines({ first_ports, port_count }: Edge, large: boolean): string[] 
   return ports.map((port, i) => (i === 1 && port_count > 2 ? `${port} +${port_count - 2}` : port));
 }
 
-/** Split a name into one or two lines. A longer one loses its middle, because related names differ at either end. */
+/** Split a name into lines, after a word if possible. Only a DNS name can be so long that it loses its middle. */
 function nameLines(name: string): string[] {
-  if (name.length <= LINE_LENGTH) return [name];
-  if (name.length > 2 * LINE_LENGTH) return [`${name.slice(0, LINE_LENGTH - 1)}…`, name.slice(-LINE_LENGTH)];
-  const afterWord = name.slice(0, LINE_LENGTH).search(/[^-_.]*$/);
-  const at = name.length - afterWord <= LINE_LENGTH ? afterWord : LINE_LENGTH;
-  return [name.slice(0, at), name.slice(at)];
+  const shown = name.length > LONGEST_NAME ? `${name.slice(0, LONGEST_NAME / 2)}…${name.slice(-LONGEST_NAME / 2)}` : name;
+  return shown.match(LINE) ?? [];
 }
 
 const ruler = document.createElement("canvas").getContext("2d")!;
@@ -231,11 +229,14 @@ export function ServiceMap({ graph, services, query, chosen, choose }: Props) {
   );
 }
 
+const dated = (edge: Edge) =>
+  `${describe(edge)}, last at ${new Date(edge.last_seen * 1000).toLocaleString()}${edge.allowed_since ? ", allowed since" : ""}`;
+
 function Ports({ edges, large, prefix = "" }: { edges: Edge[]; large: boolean; prefix?: string }) {
   return (
     <>
       {edges.map((edge) => (
-        <span key={edge.verdict} class={`flow ${edge.verdict}`} role="img" aria-label={describe(edge)} title={describe(edge)}>
+        <span key={edge.verdict} class={`flow ${edge.verdict}`} role="img" aria-label={describe(edge)} title={dated(edge)}>
           {portLines(edge, large).map((line) => (
             <span key={line}>
               <Mark verdict={edge.verdict} />
@@ -260,11 +261,10 @@ function Idle({ services, chosen, choose }: Pick<Props, "services" | "chosen" | 
             key={id}
             type="button"
             class={`node ${state}`}
-            title={name}
             aria-pressed={id === chosen}
             onClick={() => choose(id === chosen ? "" : id)}
           >
-            {nameLines(name).join("")}
+            {name}
           </button>
         ))}
     </p>

@@ -1,6 +1,8 @@
 import { render } from "preact";
-import { useEffect, useMemo, useRef, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { Centre } from "./centre";
+import { usePassed } from "./clock";
+import { Age, ContactNote, withoutClaims } from "./contact";
 import { NodeDetails } from "./details";
 import { Flows } from "./flows";
 import { isLarge, ServiceMap } from "./map";
@@ -15,20 +17,24 @@ import { type Contact, follow } from "./stream";
 import { Topology } from "./topology";
 import { EMPTY_VIEW, type View } from "./view";
 
-const CONTACT_LABELS: Record<Contact, string> = {
-  connecting: "Connecting",
-  live: "Live",
-  lost: "Disconnected: is `swarmnet dashboard` still running?",
-  "expired": "This URL has expired. Open the one that `swarmnet dashboard` printed.",
-};
-
 function Page() {
-  const [{ view, contact }, show] = useState({ view: EMPTY_VIEW, contact: "connecting" as Contact });
-  const [chosen, choose] = useState<Match>();
+  const [{ view: received, contact }, show] = useState({ view: EMPTY_VIEW, contact: "connecting" as Contact });
+  const old = usePassed(received.freshness.expires_at, received.ahead) || contact !== "live";
+  const view = useMemo(() => (old ? withoutClaims(received, contact) : received), [received, contact, old]);
+  const [wanted, want] = useState<Match>();
   const [network, chooseNetwork] = useState("");
   const [prefersNodes, preferNodes] = useState(false);
-  const [query, setQuery] = useState("");
+  const [typed, setQuery] = useState("");
+  const query = typed.trim();
   const search = useRef<HTMLInputElement>(null);
+  /** The element that gets the focus back when the detail pane closes. */
+  const opener = useRef<Element | null>(null);
+  const choose = (match: Match | undefined) => {
+    if (match) opener.current = document.activeElement;
+    want(match);
+  };
+  // A selected object may have been removed since.
+  const chosen = [...view.services, ...view.nodes].some(({ id }) => id === wanted?.id) ? wanted : undefined;
   const found = useMemo(() => matches(view, query), [view.services, view.nodes, view.networks, query]);
   useEffect(() => void follow(location.hash.slice(1), (view, contact) => show({ view, contact })), []);
   const leave = () => {
@@ -53,24 +59,31 @@ function Page() {
   /** Open a search match. A single match opens automatically; Enter opens the first of several. */
   const open = (match: Match | undefined) => {
     if (match?.kind === "network") chooseNetwork(match.id);
-    else if (match) choose(match);
+    else if (match) choose({ ...match });
   };
   const only = found.length === 1 ? found[0] : undefined;
   const shown = chosen ?? (only?.kind === "network" ? undefined : only);
-  const filter = only?.kind === "network" ? only.id : network;
+  const selected = view.networks.find(({ id }) => id === (only?.kind === "network" ? only.id : network));
+  const filter = selected?.id ?? "";
   const chooser = (kind: Match["kind"]) => (id: string) => choose(id ? { kind, id } : undefined);
   const id = (kind: Match["kind"]) => (shown?.kind === kind ? shown.id : "");
   const service = view.services.find((each) => each.id === id("service"));
-  const selected = view.networks.find((each) => each.id === filter);
   const graph = view.graphs.find((each) => each.network === selected?.id);
   const mapped = graph?.edges.length && !prefersNodes ? graph : undefined;
   const unencrypted = selected?.encrypted === false;
   useEffect(() => preferNodes(false), [filter]);
+  useLayoutEffect(() => {
+    if (chosen) document.querySelector<HTMLElement>(".details")?.focus();
+  }, [chosen]);
+  useLayoutEffect(() => {
+    if (shown || !opener.current || document.activeElement !== document.body) return;
+    (opener.current.isConnected ? (opener.current as HTMLElement) : search.current)?.focus({ preventScroll: true });
+  }, [!shown]);
   return (
-    <div class={`page ${["lost", "expired"].includes(contact) ? "stale" : ""}`}>
+    <div class={`page ${old ? "stale" : ""}`}>
       <header>
         <h1>swarmnet</h1>
-        <Verdict remarks={view.remarks} known={view.nodes.length > 0} />
+        {old ? <Age view={view} /> : <Verdict remarks={view.remarks} />}
         <form
           class="search"
           role="search"
@@ -82,10 +95,11 @@ function Page() {
           <input
             ref={search}
             type="search"
-            value={query}
+            value={typed}
             onInput={(event) => {
               setQuery(event.currentTarget.value);
               choose(undefined);
+              opener.current = event.currentTarget;
             }}
             placeholder="Find by name"
             aria-label="Find a service, node, task or network"
@@ -93,9 +107,7 @@ function Page() {
           />
           <output>{query && (found.length || "no match")}</output>
         </form>
-        <p class={`contact ${contact === "live" ? "ok" : contact === "connecting" ? "" : "broken"}`} role="status">
-          {CONTACT_LABELS[contact]}
-        </p>
+        <ContactNote contact={contact} view={view} old={old} />
       </header>
       <Remarks remarks={view.remarks} />
       <main class={mapped && isLarge(mapped) && !shown ? "wide" : ""}>
@@ -126,13 +138,13 @@ function Page() {
         </Centre>
         <aside>
           <Details match={shown} view={view} close={leave} />
-          {graph && <Flows graph={graph} service={service?.name ?? ""} />}
+          {graph && <Flows graph={graph} service={service?.name ?? ""} ahead={view.ahead} />}
           {unencrypted ? (
             <Unencrypted name={selected.name} />
           ) : (
-            <Rotations rotations={view.rotations} networks={view.networks} now={view.now} network={filter} />
+            <Rotations rotations={view.rotations} networks={view.networks} ahead={view.ahead} network={filter} />
           )}
-          <Raft raft={view.raft} />
+          <Raft raft={view.raft} old={old} />
           <Gossip gossip={view.gossip} />
           {!unencrypted && <Gauges gauges={view.gauges} />}
         </aside>
@@ -149,4 +161,6 @@ function Details({ match, view, close }: { match: Match | undefined; view: View;
   return null;
 }
 
+// A restarted dashboard's URL differs only in its token, for which a browser loads no page.
+addEventListener("hashchange", () => location.reload());
 render(<Page />, document.body);

@@ -2,7 +2,7 @@ import { Bars } from "./bars";
 import { firstFew } from "./rotations";
 import type { View } from "./view";
 
-export function Raft({ raft }: { raft: View["raft"] }) {
+export function Raft({ raft, old }: { raft: View["raft"]; old: boolean }) {
   return (
     <section aria-label="Raft">
       <h2>
@@ -13,7 +13,7 @@ export function Raft({ raft }: { raft: View["raft"] }) {
           {raft.managers.map(({ id, name, status, lag }) => (
             <tr key={id} class={status}>
               <th scope="row">{name}</th>
-              <td>{status === "leader" ? "leader" : status === "reachable" ? "follower" : "unreachable"}</td>
+              <td>{status === "leader" ? (old ? "was leader" : "leader") : status === "reachable" ? "follower" : "unreachable"}</td>
               <td class="number muted">
                 {status === "leader" ? `entry ${raft.applied}` : lag === null ? "" : lag ? `${lag} behind` : "up to date"}
               </td>

@@ -3,10 +3,9 @@ import type { Remark } from "./view";
 const MAX_SHOWN = 3;
 
 /** The overall health, as a count of problems and warnings. */
-export function Verdict({ remarks, known }: { remarks: Remark[]; known: boolean }) {
+export function Verdict({ remarks }: { remarks: Remark[] }) {
   const problems = remarks.filter(({ state }) => state === "problem").length;
   const warnings = remarks.filter(({ state }) => state === "warning").length;
-  if (!known && !problems) return <p class="verdict" />;
   const worst = problems ? "problem" : warnings ? "warning" : "ok";
   const counted = [
     problems && `${problems} ${problems > 1 ? "problems" : "problem"}`,

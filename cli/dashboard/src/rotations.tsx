@@ -1,4 +1,4 @@
-import { useEffect, useMemo, useState } from "preact/hooks";
+import { useClock } from "./clock";
 import type { Network, Rotation } from "./view";
 
 const STEPS = ["prepare", "switch", "retire"] as const;
@@ -13,13 +13,12 @@ const MAX_SHOWN = 6;
 interface Props {
   rotations: Rotation[];
   networks: Network[];
-  /** The Unix time that the server last reported. */
-  now: number;
+  ahead: number;
   network: string;
 }
 
-export function Rotations({ rotations, networks, now, network }: Props) {
-  const clock = useClock(now);
+export function Rotations({ rotations, networks, ahead, network }: Props) {
+  const clock = useClock(ahead);
   const rotating = rotations.filter(({ phase }) => phase !== "stable");
   const stable = rotations.filter(({ phase }) => phase === "stable");
   stable.sort((a, b) => Number(b.id === network) - Number(a.id === network));
@@ -135,15 +134,4 @@ export function rough(seconds: number): string {
   const units: [string, number][] = [["d", 86400], ["h", 3600], ["min", 60]];
   const [unit, size] = units.find(([, size]) => seconds >= size) ?? ["s", 1];
   return `${Math.max(0, Math.floor(seconds / size))} ${unit}`;
-}
-
-/** Return the server's current time, which may differ from the browser's. Re-renders every second. */
-function useClock(now: number): number {
-  const ahead = useMemo(() => now - Date.now() / 1000, [now]);
-  const [, tick] = useState(0);
-  useEffect(() => {
-    const timer = setInterval(() => tick((count) => count + 1), 1000);
-    return () => clearInterval(timer);
-  }, []);
-  return Date.now() / 1000 + ahead;
 }

@@ -1,5 +1,6 @@
 import { useState } from "preact/hooks";
 import { Bars } from "./bars";
+import { useClock } from "./clock";
 import { Close } from "./details";
 import { Log } from "./log";
 import { rough, firstFew } from "./rotations";
@@ -12,19 +13,23 @@ const MAX_SHOWN = 60;
 
 /** The detail pane of a service: its problems, settings, tasks and logs. */
 export function ServiceDetails({ service, view, close }: { service: Service; view: View; close: () => void }) {
-  const { name, mode, replicas, state, update, hints, problems, restarts } = service;
-  const [log, read] = useState({ task: "", name: "" });
+  const { name, mode, replicas, state, crash, completed, update, hints, problems, restarts } = service;
+  const [asked, read] = useState<{ task: string; name: string }>();
+  // Until the user chooses a log, show that of the last crash.
+  const crashed = crash ? problems.find(({ ended, message }) => ended && message === crash) : undefined;
+  const log = asked ?? { task: crashed?.task ?? "", name: nameOf({ service: name, slot: crashed?.slot ?? 0 }) };
   const why = state === "ok" ? "" : reason(service);
   const tasks = view.nodes.flatMap((node) =>
     node.tasks.filter((task) => task.service === name).map((task) => ({ ...task, node: node.name })),
   );
   return (
-    <section class="details" aria-label={name}>
+    <section class="details" aria-label={name} tabIndex={-1}>
       <h2>
         <Close close={close} />
         {name}
         <small>
           {mode}, {replicas}
+          {completed && ", completed"}
         </small>
       </h2>
       {why && <p class={state}>{why}</p>}
@@ -41,10 +46,10 @@ export function ServiceDetails({ service, view, close }: { service: Service; vie
         </p>
       )}
       {problems.length > 0 && (
-        <ul class="problems" aria-label="Task problems">
+        <ul class="problems" aria-label="Blocked and ended tasks">
           {problems.map((problem, i) => (
             <li key={problem.task}>
-              <ProblemLine problem={problem} service={name} now={view.now} log={log.task} read={read} />
+              <ProblemLine problem={problem} service={name} ahead={view.ahead} log={log.task} read={read} />
               {problem.message !== (problems[i - 1]?.message ?? why) && <p>{problem.message}</p>}
             </li>
           ))}
@@ -100,12 +105,13 @@ function Facts({ service: { image, ports, networks }, view }: { service: Service
 interface ItemProps {
   problem: TaskProblem;
   service: string;
-  now: number;
+  ahead: number;
   log: string;
   read: (log: { task: string; name: string }) => void;
 }
 
-function ProblemLine({ problem, service, now, log, read }: ItemProps) {
+function ProblemLine({ problem, service, ahead, log, read }: ItemProps) {
+  const now = useClock(ahead);
   const { task, slot, node, state, ended, at } = problem;
   const name = nameOf({ service, slot });
   return (

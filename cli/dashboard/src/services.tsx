@@ -47,7 +47,7 @@ interface ItemProps {
 }
 
 function Line({ service, pressed, choose }: ItemProps) {
-  const { id, name, replicas, image, ports, state, hints, restarts } = service;
+  const { id, name, replicas, image, ports, state, completed, hints, restarts } = service;
   const why = state === "ok" ? hints[0] : reason(service);
   return (
     <button
@@ -60,6 +60,7 @@ function Line({ service, pressed, choose }: ItemProps) {
       <b>{name}</b>
       <span class="replicas">{replicas}</span>
       <small title={image}>
+        {completed && "completed · "}
         {ports.length > 0 && `${firstFew(ports, 2)} · `}
         {brief(image)}
       </small>
@@ -70,7 +71,8 @@ function Line({ service, pressed, choose }: ItemProps) {
 }
 
 /** Return the reason why a service is unhealthy or changing. */
-export function reason({ state, update, problems }: Service): string {
+export function reason({ state, crash, update, problems }: Service): string {
+  if (crash) return crash;
   const [last] = problems;
   if (last && (state === "broken" || state === "warning")) return last.message || last.state.toLowerCase();
   return update || (state === "changing" ? "tasks are starting" : "");

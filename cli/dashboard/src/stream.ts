@@ -22,7 +22,7 @@ export async function follow(token: string, show: (view: View, contact: Contact)
   for (;;) {
     try {
       for await (const [part, value] of events(token)) {
-        view = { ...view, [part]: value };
+        view = part === "now" ? { ...view, ahead: Number(value) - Date.now() / 1000 } : { ...view, [part]: value };
         contact = "live";
         redraw();
       }

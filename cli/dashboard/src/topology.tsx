@@ -12,6 +12,9 @@ const ALL_EPOCHS = 40;
 const MOST_BROKEN = 600;
 /** Minimum height of a tile with a second line of text, in pixels. */
 const ROOMY = 40;
+/** The longest name that fits on a tile of the ring. */
+const RING_NAME = 14;
+const UNAVAILABLE = { active: "", pause: "paused", drain: "drained" };
 
 interface Props {
   view: View;
@@ -46,7 +49,8 @@ export function Topology({ view, query, network, service, chosen, choose }: Prop
   }, [meshes, chosen, all]);
   const peers = chosen && !plan.ring ? peersOf(meshes, chosen) : undefined;
   const first = places.has(chosen) ? chosen : workers[0]?.id;
-  const names = plan.ring ? workers.map(({ name }) => name) : shortened(workers.map(({ name }) => name));
+  const hostnames = workers.map(({ name }) => name);
+  const names = plan.ring && hostnames.every(({ length }) => length <= RING_NAME) ? hostnames : shortened(hostnames);
   const dim = (node: Node) => {
     if (service) return !node.tasks.some((task) => task.service === service);
     return query ? !matches(node, query) : on !== undefined && !on.has(node.id);
@@ -124,7 +128,7 @@ interface ItemProps {
 function Worker({ node, name, plan, place, tunnel, pressed, tabStop, dim, choose }: ItemProps) {
   const running = node.tasks.filter(({ state }) => state === "Running").length;
   const tasks = `${running} ${running === 1 ? "task" : "tasks"}`;
-  const state = node.state === "ready" ? (node.availability === "active" ? "" : node.availability) : node.state;
+  const state = node.state === "ready" ? UNAVAILABLE[node.availability] : node.state;
   const style = {
     width: `${plan.width}px`,
     height: `${plan.height}px`,
@@ -134,7 +138,7 @@ function Worker({ node, name, plan, place, tunnel, pressed, tabStop, dim, choose
   return (
     <button
       type="button"
-      class={`node ${node.state} ${plan.height < ROOMY ? "low" : ""} ${dim ? "dim" : ""} ${tunnel ? `to-${tunnel.state}` : ""}`}
+      class={`node ${node.state} ${node.availability} ${plan.height < ROOMY ? "low" : ""} ${dim ? "dim" : ""} ${tunnel ? `to-${tunnel.state}` : ""}`}
       style={style}
       tabIndex={tabStop ? 0 : -1}
       aria-pressed={pressed}
@@ -145,7 +149,7 @@ function Worker({ node, name, plan, place, tunnel, pressed, tabStop, dim, choose
     >
       <b>{name}</b>
       {plan.height >= ROOMY ? (
-        <span class="tasks">{state || names(node, plan.width) || "no tasks"}</span>
+        <span class="tasks">{state ? (node.state === "ready" ? `${state}, ${tasks}` : state) : names(node, plan.width) || "no tasks"}</span>
       ) : (
         <small>{node.state !== "ready" ? "×" : running || "·"}</small>
       )}

@@ -35,6 +35,8 @@ export interface Service {
   ports: string[];
   networks: string[];
   state: "ok" | "changing" | "warning" | "broken";
+  crash: string;
+  completed: boolean;
   update: string;
   hints: string[];
   problems: TaskProblem[];
@@ -86,6 +88,8 @@ export interface Edge {
   ports: string;
   first_ports: string[];
   port_count: number;
+  last_seen: number;
+  allowed_since: boolean;
   egress: boolean;
 }
 
@@ -127,7 +131,8 @@ export interface Manager {
 }
 
 export interface View {
-  now: number;
+  /** The seconds by which the server's clock is ahead of the browser's. */
+  ahead: number;
   remarks: Remark[];
   services: Service[];
   nodes: Node[];
@@ -140,10 +145,11 @@ export interface View {
   gossip: { workers: number; alive: number; others: Member[] };
   raft: { term: number; leader: string; applied: number; managers: Manager[] };
   gauges: { at: number[]; gauges: { name: string; grown: number[] }[] };
+  freshness: { current_at: number; expires_at: number };
 }
 
 export const EMPTY_VIEW: View = {
-  now: 0,
+  ahead: 0,
   remarks: [],
   services: [],
   nodes: [],
@@ -155,4 +161,5 @@ export const EMPTY_VIEW: View = {
   gossip: { workers: 0, alive: 0, others: [] },
   raft: { term: 0, leader: "", applied: 0, managers: [] },
   gauges: { at: [], gauges: [] },
+  freshness: { current_at: 0, expires_at: 0 },
 };

@@ -7,6 +7,7 @@ polled. Slow requests are made less often, and none is made while no browser is 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -28,6 +29,8 @@ from swarmnet.core.network.rules.policy import Mode, mode_of
 from swarmnet.core.orchestrator import service_egress
 
 _RAFT_S: Final = 2.0
+_SILENCE_S: Final = 5.0
+"""Time without an answer from a manager that has a leader, after which the snapshot is old."""
 _TUNNELS_S: Final = 4.0
 _FLOWS_S: Final = 3.0
 _FLOW_QUERIES_PER_S: Final = 100
@@ -71,6 +74,12 @@ class Reader:
         self._restarts = Restarts()
         self._refused_calls = 0
         self._stale = set(_EVERYTHING)
+        self._heard_at = 0.0
+        """When the last request was sent whose answer named a leader."""
+        self._behind_since = 0.0
+        """When the first change was reported that the snapshot lacks, or infinity."""
+        self._stale_since = 0.0
+        """Likewise, for the changes that no request in progress covers."""
         self._changed = asyncio.Event()
         self._rotated = asyncio.Event()
         self._watched = asyncio.Event()
@@ -119,6 +128,8 @@ class Reader:
     def _invalidate(self, parts: frozenset[str] | set[str]) -> None:
         if parts:
             self._stale |= parts
+            self._stale_since = min(self._stale_since, self._clock())
+            self._behind_since = min(self._behind_since, self._stale_since)
             self._changed.set()
 
     async def _list_changed(self) -> None:
@@ -135,7 +146,7 @@ class Reader:
             await self._poll_once("lists", self._list, _CHANGES_S)
 
     async def _list(self) -> None:
-        parts, self._stale = self._stale, set()
+        parts, self._stale, self._stale_since = self._stale, set(), math.inf
         try:
             answers = await asyncio.gather(*map(self._fetch_list, parts))
         except SwarmnetError:
@@ -149,6 +160,7 @@ class Reader:
             self._restarts.add(tasks)
         swarm = replace(self._snapshot.swarm, **listed)
         self._snapshot = replace(self._snapshot, swarm=swarm, tasks=tasks)
+        self._behind_since = self._stale_since
 
     async def _fetch_list(self, part: str) -> object:
         ask, every = self._client, control.ListRequest()
@@ -168,10 +180,17 @@ class Reader:
 
     async def _poll_raft(self) -> None:
         while True:
-            await self._poll_once("raft", self._fetch_raft, _RAFT_S)
+            await self._watched.wait()
+            await self._record_outcome("raft", self._fetch_raft())
+            await asyncio.sleep(_RAFT_S)  # also after a slow answer, or the snapshot would expire
 
     async def _fetch_raft(self) -> None:
+        asked_at = self._clock()
         raft = await self._client.GetRaftStatus(control.GetRaftStatusRequest())
+        if raft.leader_id:
+            self._heard_at = asked_at
+        if any(_may_change_with_time(each.health) for each in self._snapshot.swarm.services):
+            self._invalidate({"services"})
         self._snapshot = replace(self._snapshot, swarm=replace(self._snapshot.swarm, raft=raft))
 
     async def _poll_tunnels(self) -> None:
@@ -231,12 +250,17 @@ class Reader:
             self._errors.pop(what, None)
         except SwarmnetError as error:
             self._errors[what] = error
-        self._snapshot = replace(self._snapshot, errors=tuple(self._errors.values()))
         self._publish()
 
     def _publish(self) -> None:
         if self._watched.is_set():
-            self._show(view(self._snapshot, self._history.gauges(), self._restarts, self._clock()))
+            snapshot = replace(
+                self._snapshot,
+                errors=tuple(self._errors.values()),
+                current_at=min(self._heard_at, self._behind_since),
+                expires_at=min(self._heard_at, self._behind_since + _LONGEST_PAUSE_S) + _SILENCE_S,
+            )
+            self._show(view(snapshot, self._history.gauges(), self._restarts, self._clock()))
 
     async def _poll_once(self, what: str, ask: Callable[[], Awaitable[None]], pause_s: float) -> None:
         """Wait for a viewer, make the request, and then pause for at least `pause_s`."""
@@ -245,3 +269,8 @@ class Reader:
         await self._record_outcome(what, ask())
         idle_s = min(_IDLE * (time.monotonic() - began_s), _LONGEST_PAUSE_S)
         await asyncio.sleep(max(pause_s, idle_s))
+
+
+def _may_change_with_time(health: control.ServiceHealth) -> bool:
+    """Report whether the verdict may soon change without an event on the watch."""
+    return health.crash_loop or health.state == control.ServiceHealth.STATE_STARTING

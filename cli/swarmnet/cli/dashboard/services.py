@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Literal, TypeAlias, TypedDict
@@ -13,15 +14,14 @@ from swarmnet.cli.dashboard.restarts import ENDED
 from swarmnet.cli.dashboard.snapshot import memoized
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.orchestrator.modes import mode_name
-from swarmnet.core.orchestrator.preparation import is_blocked
-from swarmnet.core.orchestrator.task_display import shown_state
-from swarmnet.core.orchestrator.task_reasons import reason_of
+from swarmnet.core.orchestrator.service_health import has_failed, health_of, is_waiting
+from swarmnet.core.orchestrator.task_display import shown_state, task_message
 from swarmnet.core.text.plain import plain
 from swarmnet.core.text.timestamps import seconds
 
 
 class TaskProblem(TypedDict):
-    """A task that failed or is blocked from running."""
+    """A task that ended by itself or is blocked from running."""
 
     task: str
     """The short task ID."""
@@ -37,12 +37,7 @@ class TaskProblem(TypedDict):
 
 
 ServiceState: TypeAlias = Literal["ok", "changing", "warning", "broken"]
-"""The health of a service.
-
-- broken: too few tasks are running, for a known reason.
-- changing: tasks are starting or being updated.
-- warning: enough tasks are running, but one failed recently or an update is paused.
-"""
+"""The page's colour for a service's health."""
 
 
 class Service(TypedDict):
@@ -56,24 +51,31 @@ class Service(TypedDict):
     networks: list[str]
     """The network IDs."""
     state: ServiceState
+    crash: str
+    """How its program ended last, if that keeps the service from being healthy."""
+    completed: bool
+    """True if all its tasks have completed, and none is to run again."""
     update: str
     """The status of the last update, or empty if it needs no attention."""
     hints: list[str]
     """Reasons why running tasks may not respond, as in `swarmnet service ps`."""
     problems: list[TaskProblem]
-    """Blocked and failed tasks, newest first."""
+    """Blocked and ended tasks, newest first."""
     restarts: Sequence[int]
     """Restart counts in each bucket of the last hour, or empty if there were none."""
 
 
 _MAX_PROBLEMS: Final = 3
 """Maximum number of problem tasks shown per service."""
-_RECENT_S: Final = 600.0
-_WAIT_GRACE_S: Final = 10.0
-"""Grace period before a waiting task counts as a problem. Every task waits briefly."""
+_STATES: Final[Mapping[int, ServiceState]] = {
+    control.ServiceHealth.STATE_OK: "ok",
+    control.ServiceHealth.STATE_UPDATING: "changing",
+    control.ServiceHealth.STATE_WARNING: "warning",
+    control.ServiceHealth.STATE_STARTING: "changing",
+    control.ServiceHealth.STATE_BROKEN: "broken",
+}
 _RANKS: Final = {"broken": 0, "warning": 0, "changing": 1, "ok": 1}
 """Sort order. A crash-looping service alternates between broken and warning, so both rank the same."""
-_IN_PROGRESS: Final = (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED)
 _PAUSED: Final = (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
@@ -85,10 +87,12 @@ def services(
     now_s: float,
 ) -> list[Service]:
     listed = []
-    for view, entry in _described(views, tasks, nodes):
-        service = entry.copy()
+    for view, own_tasks, entry in _described(views, tasks, nodes):
+        service, health = entry.copy(), health_of(view, own_tasks, now_s)
         service["restarts"] = restarts.get(service["id"], ())
-        service["state"] = _state(view, service["problems"], now_s)
+        service["state"] = _STATES[health.state]
+        service["crash"] = plain(health.crash)
+        service["completed"] = bool(view.completed or health.completed) and health.completed == view.desired
         listed.append(service)
     return sorted(listed, key=lambda each: _RANKS[each["state"]])
 
@@ -96,31 +100,24 @@ def services(
 @memoized
 def _described(
     views: Sequence[control.ServiceView], tasks: Sequence[types.Task], nodes: Sequence[control.NodeView]
-) -> list[tuple[control.ServiceView, Service]]:
+) -> list[tuple[control.ServiceView, Sequence[types.Task], Service]]:
     """Return the time-independent part of each service's entry, sorted by name, the routing mesh last."""
     hostnames = {each.node.meta.id: each.node.hostname for each in nodes}
-    affected = _problem_tasks(tasks)
-    pairs = []
-    for view in sorted(views, key=lambda each: (each.service.spec.mesh, each.service.spec.name)):
-        problems = [_problem(each, hostnames) for each in affected.get(view.service.meta.id, ())]
-        pairs.append((view, _service(view, problems)))
-    return pairs
-
-
-def _problem_tasks(tasks: Iterable[types.Task]) -> Mapping[str, list[types.Task]]:
-    """Return the most recent blocked or failed tasks of each service."""
-    affected: defaultdict[str, list[types.Task]] = defaultdict(list)
+    by_service: defaultdict[str, list[types.Task]] = defaultdict(list)
     for task in tasks:
-        failed = task.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
-        waiting = (
-            task.state <= types.TASK_STATE_RUNNING
-            and (not task.after or is_blocked(task))
-            and task.message
-            and reason_of(task) != types.TASK_REASON_RESTART_DELAY
-        )
-        if failed or waiting or task.unreachable:
-            affected[task.service_id].append(task)
-    return {id_: sorted(each, key=_age)[:_MAX_PROBLEMS] for id_, each in affected.items()}
+        by_service[task.service_id].append(task)
+    described: list[tuple[control.ServiceView, Sequence[types.Task], Service]] = []
+    for view in sorted(views, key=lambda each: (each.service.spec.mesh, each.service.spec.name)):
+        own_tasks = by_service[view.service.meta.id]
+        problems = [_problem(each, hostnames) for each in _problem_tasks(own_tasks)]
+        described.append((view, own_tasks, _service(view, problems)))
+    return described
+
+
+def _problem_tasks(tasks: Iterable[types.Task]) -> list[types.Task]:
+    """Return the most recent tasks that wait, or that ended by themselves."""
+    found = (e for e in tasks if is_waiting(e) or has_failed(e) or e.state == types.TASK_STATE_COMPLETE)
+    return heapq.nsmallest(_MAX_PROBLEMS, found, key=_age)
 
 
 def _age(task: types.Task) -> tuple[bool, float]:
@@ -135,7 +132,7 @@ def _problem(task: types.Task, hostnames: Mapping[str, str]) -> TaskProblem:
         "node": hostnames.get(task.node_id, ""),
         "state": shown_state(task),
         "ended": task.state in ENDED,
-        "message": plain(task.message),
+        "message": plain(task_message(task)),
         "at": seconds(task.state_at),
     }
 
@@ -151,6 +148,8 @@ def _service(view: control.ServiceView, problems: list[TaskProblem]) -> Service:
         "ports": [_port(each) for each in spec.endpoint.ports],
         "networks": list(spec.networks),
         "state": "ok",
+        "crash": "",
+        "completed": False,
         "update": _update(update),
         "hints": [plain(each) for each in view.hints],
         "problems": problems,
@@ -170,17 +169,3 @@ def _update(status: types.UpdateStatus) -> str:
     if status.state == types.UPDATE_STATE_ROLLBACK_STARTED:
         return "rolling back"
     return "updating" if status.state == types.UPDATE_STATE_UPDATING else ""
-
-
-def _state(view: control.ServiceView, problems: Sequence[TaskProblem], now_s: float) -> ServiceState:
-    update = view.service.update_status.state
-    affected = any(_is_relevant(each, now_s - each["at"]) for each in problems)
-    if view.running < view.desired:
-        return "broken" if affected else "changing"
-    if affected or update in _PAUSED:
-        return "warning"
-    return "changing" if update in _IN_PROGRESS else "ok"
-
-
-def _is_relevant(problem: TaskProblem, ago_s: float) -> bool:
-    return ago_s < _RECENT_S if problem["ended"] else ago_s > _WAIT_GRACE_S

@@ -28,6 +28,10 @@ class Snapshot:
     """The flows of each network with a policy, by network ID."""
     errors: Sequence[SwarmnetError] = ()
     """Errors that kept parts of the snapshot from being updated."""
+    current_at: float = 0
+    """Unix time at which the snapshot was last known to match the swarm, or 0 if it never did."""
+    expires_at: float = 0
+    """Unix time from which it counts as old."""
 
 
 def memoized(function: Callable[..., R]) -> Callable[..., R]:

@@ -128,6 +128,13 @@ class Raft(TypedDict):
     managers: list[Manager]
 
 
+class Freshness(TypedDict):
+    """The times of `Snapshot`. The page applies them, because a request that hangs publishes no view."""
+
+    current_at: float
+    expires_at: float
+
+
 class View(TypedDict):
     remarks: list[Remark]
     services: list[Service]
@@ -140,6 +147,8 @@ class View(TypedDict):
     gossip: Gossip
     raft: Raft
     gauges: Gauges
+    freshness: Freshness
+    """Sent last, so that the page never takes the parts that it replaces for current."""
 
 
 _WAIT_GRACE_S: Final = 10.0
@@ -160,6 +169,7 @@ def view(snapshot: Snapshot, gauges: Gauges, restarts: Restarts, now_s: float) -
         "gossip": _gossip(swarm.nodes, snapshot.health),
         "raft": _raft(snapshot.swarm.raft),
         "gauges": gauges,
+        "freshness": {"current_at": snapshot.current_at, "expires_at": snapshot.expires_at},
     }
 
 

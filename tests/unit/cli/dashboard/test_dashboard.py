@@ -14,7 +14,7 @@ from typing import Any, cast
 import pytest
 from tests.support.timeouts import TIMEOUT_S
 from tests.unit import sample_swarm
-from tests.unit.dashboard_swarm import EPOCH, crash, snapshot, with_flows
+from tests.unit.dashboard_swarm import EPOCH, crash, snapshot, with_exit, with_flows
 from tests.unit.sample_swarm import NOW_S
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -172,6 +172,27 @@ def test_graph_at_its_limit_keeps_denied_flows_and_warns() -> None:
     assert len(graph["warnings"]) == 1
 
 
+@pytest.mark.parametrize(
+    ("allowed", "later_s", "expected"), [("80,81", 1, True), ("80", 1, False), ("80,81", -1, False)]
+)
+def test_denied_flow_is_allowed_since_only_if_all_its_ports_are(allowed, later_s, expected) -> None:
+    swarm = with_flows(snapshot(3), f"web!api:80,81 web>api:{allowed}")
+    for flow in swarm.flows["net1"].flows[2:]:
+        flow.last_seen.seconds += later_s
+    denied, other = shown(swarm)["graphs"][0]["edges"]
+    assert (denied["last_seen"], denied["allowed_since"], other["allowed_since"]) == (
+        NOW_S - 300,
+        expected,
+        False,
+    )
+
+
+def test_gossip_problem_names_both_workers() -> None:
+    swarm = snapshot(3)
+    swarm.health.nodes[0].members[1].state = "dead"
+    assert "no gossip contact: w1 to w2" in [each["message"] for each in shown(swarm)["remarks"]]
+
+
 def test_lost_worker_and_unreachable_manager_are_down_with_a_reason() -> None:
     swarm = snapshot(3)
     lost = swarm.swarm.nodes[4].node
@@ -232,6 +253,21 @@ def test_recovered_service_is_a_warning_for_a_while() -> None:
     assert service(swarm, "web")["state"] == "warning"
     swarm.tasks[-1].state_at.CopyFrom(stamp(NOW_S - 3600))
     assert service(swarm, "web")["state"] == "ok"
+
+
+@pytest.mark.parametrize(
+    ("condition", "state", "crash"),
+    [
+        (types.RESTART_CONDITION_ANY, "broken", "the command ended with 0"),
+        (types.RESTART_CONDITION_NONE, "ok", ""),
+    ],
+)
+def test_exit_status_0_is_a_problem_only_in_a_server(condition: Any, state: str, crash: str) -> None:
+    swarm = with_exit(snapshot(3), condition)
+    jobs = service(swarm, "jobs")
+    assert (jobs["state"], jobs["crash"], jobs["completed"]) == (state, crash, not crash)
+    assert [each["message"] for each in jobs["problems"]] == ["the command ended with 0"]
+    assert {each["state"] for each in shown(swarm)["remarks"]} == {"ok", "problem" if crash else "ok"}
 
 
 def test_pending_task_is_a_problem_only_after_the_grace_period() -> None:
@@ -426,6 +462,43 @@ async def test_reader_follows_changes_and_reports_connection_loss() -> None:
     await asyncio.wait([running])
     assert client.called >= {"ListServices", "GetHealth", "GetEncryption"}
     assert [name for name in client.called | {"Watch", "ServiceLogs"} if not may_read(name)] == []
+
+
+@pytest.mark.parametrize("fault", ["hangs", "no leader", "lists fail"])
+async def test_snapshot_expires_unless_a_leader_confirms_it(fault: str, monkeypatch) -> None:
+    monkeypatch.setattr("swarmnet.cli.dashboard.reader._RAFT_S", 0.01)
+    client, now = FakeClient(), [NOW_S]
+    views: asyncio.Queue[View] = asyncio.Queue()
+    reader, answer = Reader(client, views.put_nowait, lambda: now[0]), client.invoke
+
+    async def invoke(rpc: Any, request: Any, timeout_s: float | None = None) -> Any:
+        if fault == "hangs":
+            await asyncio.Event().wait()
+        if fault == "lists fail" and rpc.name == "ListNodes":
+            raise Unavailable("nobody answers", hint="Start one.")
+        return await answer(rpc, request)
+
+    running = asyncio.create_task(reader.run())
+    reader.watched(True)
+    async with asyncio.timeout(TIMEOUT_S):
+        while (first := await views.get())["freshness"]["expires_at"] < NOW_S:
+            pass
+        assert first["nodes"]
+        monkeypatch.setattr(client, "invoke", invoke)
+        if fault == "no leader":
+            client.answers["GetRaftStatus"] = control.RaftStatus()
+        client.changes.put_nowait(control.WatchEvent(node=types.Node()))
+        while fault == "lists fail" and (await views.get())["remarks"][0]["subject"] != "dashboard":
+            pass
+        now[0] += 60
+        views = asyncio.Queue()
+        monkeypatch.setattr(reader, "_show", views.put_nowait)
+        reader.watched(True)  # a new page
+        later = [await views.get() for _ in range(1 if fault == "hangs" else 5)]
+    running.cancel()
+    await asyncio.wait([running])
+    assert later[-1]["freshness"]["current_at"] == NOW_S
+    assert later[-1]["freshness"]["expires_at"] < now[0]
 
 
 @pytest.mark.slow
