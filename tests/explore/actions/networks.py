@@ -29,7 +29,7 @@ class CreateNetwork(Action):
         yield " ".join([self.verb, name, *words])
 
     def expect(self, model: Model, name: str, *words: str) -> None:
-        network = Network()
+        network = Network(encrypted="--ingress" in words and "--opt=encrypted=false" not in words)
         for option, value in options(words):
             match [option, *value.split("=")]:
                 case ["subnet", cidr]:
@@ -60,8 +60,8 @@ def draw_ingress(dice: Dice, model: Model) -> Iterator[str]:
     """Yield the creation of the ingress network, or with ESP sometimes leave it to the first port."""
     if not model.setup.esp or dice.chance(0.5):
         subnets = ["--subnet=10.59.0.0/26", "--subnet=fd00:59::/64"][: dice.randint(0, 1 + dice.uses("ipv6"))]
-        encryption = "--opt=encrypted" if model.setup.esp and dice.chance(0.4) else "--opt=encrypted=false"
-        yield " ".join(["network create ingress --ingress", encryption, *subnets])
+        encryption = [] if model.setup.esp and dice.chance(0.4) else ["--opt=encrypted=false"]
+        yield " ".join(["network create ingress --ingress", *encryption, *subnets])
 
 
 def _draw_addresses(dice: Dice, model: Model, number: str) -> list[str]:

@@ -195,23 +195,30 @@ def _owners(model: Model, label: str) -> list[str]:
 def _candidates(
     model: Model, placement: Placement, source: Endpoint, label: str, networks: list[str]
 ) -> list[list[str]]:
-    """Return the addresses of each owner on each network: the source's own stack first, then by network."""
+    """Return the addresses of each owner on each network: the source's own stack first, then by network.
+
+    An owner on an encrypted network hides those on plain ones, and an alias leads there too.
+    """
     stack = model.services[source.owner].stack if source.owner in model.services else ""
-    found = []
-    for network, owner in product(networks, _owners(model, label)):
+    encrypted, found = [each for each in networks if model.networks[each].encrypted], []
+    for named_on, owner in product(networks, _owners(model, label)):
         service = model.services.get(owner)
-        if label in ALIASES and service.networks.get(network) != label:
+        if label in ALIASES and service.networks.get(named_on) != label:
             continue
-        if service and network not in service.networks:
+        if service and named_on not in service.networks:
             continue
+        shared = [each for each in encrypted if service and each in service.networks]
+        network = named_on if named_on in encrypted or not shared else shared[0]
         if service and not service.dnsrr and label in (owner, *ALIASES):
             addresses = placement.virtual_ips[owner][network]
         else:
             holders = placement.of(label if label.startswith(f"{owner}.") else owner)
             addresses = [one for each in holders for one in each.addresses.get(network, [])]
         if addresses or service:
-            found.append((not (stack and service and service.stack == stack), addresses))
-    return [addresses for _, addresses in sorted(found, key=lambda each: each[0])]
+            is_foreign = not (stack and service and service.stack == stack)
+            found.append((is_foreign, named_on not in encrypted, addresses))
+    ranked = sorted(found, key=lambda each: each[:2])
+    return [addresses for _, is_plain, addresses in ranked if ranked[0][1] or not is_plain]
 
 
 def _first(answers: list[Answer], *, ordered: bool) -> tuple[Answer, ...]:

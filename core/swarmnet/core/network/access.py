@@ -112,3 +112,8 @@ def access_of(
         mode=mode,
         rules=rules,
     )
+
+
+def preferred_networks(networks: Iterable[types.Network]) -> frozenset[str]:
+    """Return the ids of the networks whose addresses a name prefers, so that traffic is encrypted."""
+    return frozenset(each.meta.id for each in networks if each.encrypted and not each.ingress)

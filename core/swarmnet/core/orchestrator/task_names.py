@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -53,14 +53,17 @@ def endpoint_names(task: types.Task, node: types.Node) -> list[str]:
     return list(filter(is_domain_name, names))
 
 
-def host_entries(task: types.Task, hostname: str, gateway: str = "") -> tuple[tuple[str, str], ...]:
+def host_entries(
+    task: types.Task, hostname: str, gateway: str = "", encrypted: Container[str] = ()
+) -> tuple[tuple[str, str], ...]:
     """Return the (name, address) pairs of a task's /etc/hosts: its --host entries, then its hostname.
 
-    The hostname gets the addresses on the first network, which is the ingress network only if there is no
-    other.
+    The hostname gets the addresses on the first `encrypted` network, or else on the first one. That is the
+    ingress network only if there is no other.
     """
     extra = host_pairs(task.spec.dns.hosts, gateway)
-    own = [bare(cidr) for each in task.attachments[:1] for cidr in (each.address, each.address_v6) if cidr]
+    first = sorted(task.attachments, key=lambda each: each.network_id not in encrypted)[:1]
+    own = [bare(cidr) for each in first for cidr in (each.address, each.address_v6) if cidr]
     if any(name.lower() == hostname.lower() for name, _ in extra):
         return tuple(extra)
     return (*extra, *((hostname, address) for address in own or [str(UNCONNECTED_ADDRESS)]))

@@ -11,6 +11,7 @@ from swarmnet.core.network.addressing.addresses import bare
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.last_rules import ruling_spec
 from swarmnet.core.orchestrator.references import References
+from swarmnet.core.orchestrator.slots.updates import is_unfinished
 from swarmnet.core.store.state import State
 
 
@@ -101,6 +102,7 @@ def _entry(service: types.Service, network_id: str) -> dispatcher.NetworkService
         stack=service.spec.labels.get(STACK_LABEL, ""),
         prefer_local=service.spec.endpoint.prefer_local,
         allow_from=service.spec.allow_from,
+        joining=is_unfinished(service) and network_id not in service.previous_spec.networks,
     )
 
 

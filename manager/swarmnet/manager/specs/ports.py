@@ -162,8 +162,7 @@ def _create_mesh_network(transaction: Transaction, now: float) -> types.Network:
     if any(each.name == INGRESS for each in transaction.scan(types.Network)):
         raise FailedPrecondition(
             f"cannot create the routing mesh: a network named {INGRESS} exists",
-            hint="Create the ingress network under another name: "
-            "`swarmnet network create --ingress --opt encrypted NAME`.",
+            hint="Create the ingress network under another name: `swarmnet network create --ingress NAME`.",
         )
     network = types.Network(
         meta=types.Meta(id=new_id()),

@@ -1784,6 +1784,7 @@ class NetworkService(_message.Message):
     ALLOW_FROM_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
+    JOINING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     prefer_local: _builtins.bool
@@ -1792,6 +1793,8 @@ class NetworkService(_message.Message):
     """its stack, whose tasks prefer it when several services share a name"""
     leaving: _builtins.bool
     """It was removed or has left this network, but still has tasks here. It counts only for policy, not for DNS or balancing."""
+    joining: _builtins.bool
+    """an unfinished update adds this network, so some tasks lack it. Since 0.9.0"""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1818,10 +1821,11 @@ class NetworkService(_message.Message):
         allow_from: _abc.Iterable[_types_pb2.AllowRule] | None = ...,
         stack: _builtins.str = ...,
         leaving: _builtins.bool = ...,
+        joining: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "id", b"id", "leaving", b"leaving", "name", b"name", "ports", b"ports", "prefer_local", b"prefer_local", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "id", b"id", "joining", b"joining", "leaving", b"leaving", "name", b"name", "ports", b"ports", "prefer_local", b"prefer_local", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

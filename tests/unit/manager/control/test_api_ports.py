@@ -147,6 +147,14 @@ async def test_operator_can_create_the_ingress_network(api: Control) -> None:
         await api.CreateNetwork(control.CreateNetworkRequest(name="edge2", ingress=True), NO_CONTEXT)
 
 
+@pytest.mark.parametrize(("options", "encrypted"), [({}, True), ({"encrypted": "false"}, False)])
+async def test_new_ingress_network_is_encrypted_unless_it_says_otherwise(api: Control, options, encrypted):
+    await api.CreateNetwork(
+        control.CreateNetworkRequest(name="edge", options=options, ingress=True), NO_CONTEXT
+    )
+    assert (await api.GetNetwork(control.GetRequest(ref="edge"), NO_CONTEXT)).encrypted is encrypted
+
+
 async def test_name_conflict_or_mesh_flag_is_rejected(api: Control) -> None:
     await api.CreateNetwork(control.CreateNetworkRequest(name="ingress"), NO_CONTEXT)
     with pytest.raises(FailedPrecondition, match="a network named ingress exists"):

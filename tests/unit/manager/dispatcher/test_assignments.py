@@ -207,6 +207,20 @@ def test_new_service_rebuilds_only_its_network() -> None:
     assert after.base is before.base
 
 
+@pytest.mark.parametrize(
+    ("update", "previous", "is_joining"),
+    [("UPDATING", [], True), ("PAUSED", [], True), ("COMPLETED", [], False), ("UPDATING", ["net-n1"], False)],
+)
+def test_service_is_joining_a_network_until_the_update_that_adds_it_ends(update, previous, is_joining):
+    state, service = world().state, local.service("db", networks=["net-n1"])
+    service.update_status.state = types.UpdateState.Value(f"UPDATE_STATE_{update}")
+    service.previous_spec.CopyFrom(types.ServiceSpec(name="db", networks=previous))
+    task = types.Task(meta={"id": "t"}, node_id="node-w2", state=types.TASK_STATE_RUNNING, spec=service.spec)
+    local.put(state, task, service)
+    entry = Assignments(state, ()).of(state.get(types.Node, "node-w2")).networks["net-n1"].services["svc-db"]
+    assert dispatcher.NetworkService.FromString(entry).joining is is_joining
+
+
 def test_new_task_is_the_only_one_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
     state, made = world().state, []
     tasks = [

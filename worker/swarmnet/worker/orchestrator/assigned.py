@@ -37,6 +37,8 @@ class TaskAssignment:
     """The ids of the tasks that only hold a namespace for a user's container."""
     preparations: Mapping[str, Request] = field(default_factory=dict)
     """The tasks to prepare, which are not assigned yet."""
+    encrypted: frozenset[str] = frozenset()
+    """The ids of the networks that a task's hostname prefers."""
     may_start: bool = True
     """False if the assignment may be outdated, so that only the tasks that have started may run."""
     may_restart: bool = True

@@ -6,6 +6,7 @@
     web.my-network  any of these on that network only
 
 An alias is another name of a group on one network. An alias that several groups share resolves to all.
+Unless it has a network's name appended, a name leads over an encrypted network that its owner is also on.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ class EndpointGroup:
     """Groups of one stack resolve a shared name to each other, not to other stacks' groups."""
     prefer_local: bool = False
     """True if load balancers prefer the group's endpoints on their own node."""
+    joining: bool = False
+    """True while some of its endpoints may still be only on other networks."""
 
 
 class Members:
@@ -98,8 +101,24 @@ class _Precedence(IntEnum):
     """The alias NAME of an attachment called NAME--SCOPE, such as a job in another Nomad namespace."""
 
 
-_Match: TypeAlias = tuple[_Precedence, str, tuple[Address, ...]]
-"""The kind, stack and addresses of one owner of a name."""
+class _Form(IntEnum):
+    """What a name of a group asks for."""
+
+    GROUP = auto()
+    BACKENDS = auto()
+    ENDPOINT = auto()
+
+
+_Match: TypeAlias = tuple[_Precedence, str, tuple[Address, ...], bool]
+"""The kind, stack and addresses of one owner of a name, and whether it has yet to arrive on the network."""
+
+
+def _form_of(key: str, members: Members) -> _Form | None:
+    if key in members.group_names:
+        return _Form.GROUP
+    if key in members.backend_names:
+        return _Form.BACKENDS
+    return _Form.ENDPOINT if key in members.endpoints else None
 
 
 class Zone:
@@ -143,36 +162,52 @@ class Zone:
             del self.members[mark]
         self.version += 1
 
-    def matches(self, name: str, starting_mark: str) -> list[_Match]:
-        """Return the precedence, stack and addresses of each group or endpoint that has this DNS name.
+    def matches(self, name: str, starting_mark: str, preferred: Sequence[Zone]) -> list[_Match]:
+        """Return a match for each group or endpoint that has this DNS name.
 
-        The group whose `service_mark` is `starting_mark` includes endpoints that do not serve.
+        The group whose `service_mark` is `starting_mark` includes endpoints that do not serve. A group that
+        is also in a `preferred` zone gets its addresses from there, unless the name chooses this network.
         """
         found: list[_Match] = []
-        self._add_matches(found, name, starting_mark, qualified=False)
+        self._add_matches(found, name, starting_mark, preferred, qualified=False)
         if name.endswith(self._suffix):
-            self._add_matches(found, name.removesuffix(self._suffix), starting_mark, qualified=True)
+            self._add_matches(found, name.removesuffix(self._suffix), starting_mark, (), qualified=True)
         return found
 
-    def _add_matches(self, found: list[_Match], key: str, starting_mark: str, *, qualified: bool) -> None:
+    def _add_matches(
+        self, found: list[_Match], key: str, starting_mark: str, preferred: Sequence[Zone], *, qualified: bool
+    ) -> None:
         for mark in self._marks.get(key, ()):
             if (members := self.members.get(mark)) is None:
                 continue
-            if (group := members.group) is None:
+            if members.group is None:
                 # Workers choose their attachments' names, which must not hide a domain outside the swarm.
                 if key in members.endpoints and (qualified or "." not in key):
                     found.append(self._match_attachments(key, members.endpoints[key]))
-            elif key in members.group_names and group.virtual:
-                found.append((_Precedence.GROUP, group.stack, group.virtual))
-            elif key in members.group_names or key in members.backend_names:
-                found.append((_Precedence.GROUP, group.stack, self._backends(members, group, starting_mark)))
-            elif key in members.endpoints:
-                found.append((_Precedence.GROUP_ENDPOINT, group.stack, self._pick(members.endpoints[key])))
+            elif (form := _form_of(key, members)) is not None:
+                match = self.match_group(mark, form, key, starting_mark)
+                # Gossip may bring an endpoint to this zone first. No answer is then better than a plain one.
+                for zone in reversed(preferred):
+                    there = zone.match_group(mark, form, key, starting_mark)
+                    match = there if there is not None and not there[3] else match
+                if match is not None:
+                    found.append(match)
+
+    def match_group(self, mark: str, form: _Form, key: str, starting_mark: str) -> _Match | None:
+        if (members := self.members.get(mark)) is None or (group := members.group) is None:
+            return None
+        if form is _Form.ENDPOINT:
+            addresses = self._pick(members.endpoints[key]) if key in members.endpoints else ()
+            return _Precedence.GROUP_ENDPOINT, group.stack, addresses, group.joining and not addresses
+        is_virtual = form is _Form.GROUP and bool(group.virtual)
+        backends = self._backends(members, group, starting_mark) if group.joining or not is_virtual else ()
+        addresses = group.virtual if is_virtual else backends
+        return _Precedence.GROUP, group.stack, addresses, group.joining and not backends
 
     def _match_attachments(self, name: str, owners: Sequence[Endpoint]) -> _Match:
         plain = [e for e in owners if not (e.names and e.names[0].lower().startswith(f"{name}--"))]
         precedence = _Precedence.OTHER_ENDPOINT if plain else _Precedence.SCOPED_ENDPOINT
-        return precedence, "", self._pick(plain or owners)
+        return precedence, "", self._pick(plain or owners), False
 
     def names_of(self, address: Address) -> Iterator[str]:
         """Yield the candidate names for a reverse lookup of an address on this network, best first."""
@@ -236,6 +271,8 @@ class View:
     """True if that runtime is Docker, which may start its server after the container is connected."""
     links: Mapping[str, str] = field(default_factory=dict)
     """The name that each of the container's own aliases for other containers and services stands for."""
+    encrypted: int = 0
+    """How many of the `zones` belong to encrypted networks. They come first."""
 
     def find(self, name: str) -> tuple[Address, ...] | None:
         """Return the addresses of a lower-case name without a trailing dot, or None if it is unknown."""
@@ -250,14 +287,20 @@ class View:
     def _find_in_zones(self, name: str) -> tuple[Address, ...] | None:
         """Return the addresses of a name's best owners: by precedence, own stack, then network order."""
         mark = self.mark if self.starting else ""
-        matches = [(at, match) for at, zone in enumerate(self.zones) for match in zone.matches(name, mark)]
+        matches = [
+            (at, match)
+            for at, zone in enumerate(self.zones)
+            for match in zone.matches(
+                name, mark, self.zones[: self.encrypted] if at >= self.encrypted else ()
+            )
+        ]
         if len(matches) <= 1:
             return matches[0][1][2] if matches else None
         own = (zone.members.get(self.mark) for zone in self.zones)
         stack = next((each.group.stack for each in own if each and each.group), "")
-        ranked: dict[tuple[int, bool, int], list[Address]] = defaultdict(list)
-        for at, (precedence, owner_stack, addresses) in matches:
-            ranked[precedence, bool(stack) and owner_stack != stack, at] += addresses
+        ranked: dict[tuple[int, bool, bool, int], list[Address]] = defaultdict(list)
+        for at, (precedence, owner_stack, addresses, is_early) in matches:
+            ranked[precedence, bool(stack) and owner_stack != stack, is_early, at] += addresses
         return tuple(dict.fromkeys(ranked[min(ranked)]))
 
     def name_of(self, address: Address) -> str | None:
