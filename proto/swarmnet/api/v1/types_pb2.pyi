@@ -1803,6 +1803,7 @@ class Node(_message.Message):
     RECOVERED_RUNNING_FIELD_NUMBER: _builtins.int
     RECOVERED_AT_FIELD_NUMBER: _builtins.int
     HOST_RUNS_FIELD_NUMBER: _builtins.int
+    HAS_ONE_ROLE_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     hostname: _builtins.str
     index: _builtins.int
@@ -1875,6 +1876,10 @@ class Node(_message.Message):
     """worker: it has not connected since the swarm was recovered. Since 0.7.0"""
     host_runs: _builtins.bool
     """Worker that is down: its host still answers, so its tasks may still run. Probed only if one of them writes data. Since 0.9.0"""
+    has_one_role: _builtins.bool
+    """With `host_manager_id`: tasks that are constrained to workers must leave. Unset if 0.8.0 found the manager, which
+    let them start here. Since 0.9.0
+    """
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -1954,10 +1959,11 @@ class Node(_message.Message):
         recovered_running: _abc.Iterable[Global___RunningSlot] | None = ...,
         recovered_at: _timestamp_pb2.Timestamp | None = ...,
         host_runs: _builtins.bool = ...,
+        has_one_role: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "last_networks", b"last_networks", "meta", b"meta", "recovered_at", b"recovered_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "host_runs", b"host_runs", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "last_networks", b"last_networks", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "recovered_at", b"recovered_at", "recovered_in_use", b"recovered_in_use", "recovered_running", b"recovered_running", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed", "volumes_awaited", b"volumes_awaited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absence", b"absence", "address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_translated", b"data_path_translated", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "has_one_role", b"has_one_role", "host_manager_id", b"host_manager_id", "host_runs", b"host_runs", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "last_networks", b"last_networks", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "name_taken", b"name_taken", "nat_address", b"nat_address", "pair_key", b"pair_key", "recovered_at", b"recovered_at", "recovered_in_use", b"recovered_in_use", "recovered_running", b"recovered_running", "refused", b"refused", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "stand_in_node_id", b"stand_in_node_id", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed", "volumes_awaited", b"volumes_awaited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

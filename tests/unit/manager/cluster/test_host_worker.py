@@ -66,6 +66,7 @@ async def test_manager_reports_the_worker_on_its_host_once() -> None:
     assert await host.poll(W1) == {"node-w1": HERE}
     assert await host.poll(W1) == {"node-w1": HERE}
     assert host.reported == ["node-w1"]
+    assert host.swarm.state.get(types.Node, "node-w1").has_one_role
 
 
 @pytest.mark.parametrize("answer", [NONE, ELSEWHERE, NO_WORKER])

@@ -285,12 +285,12 @@ def test_constraints(text: str, fits: bool) -> None:
     ("text", "alone", "beside_a_manager"),
     [
         ("node.role==manager", False, True),
-        ("node.role == worker", True, True),
-        ("node.role!=manager", True, True),
+        ("node.role == worker", True, False),
+        ("node.role!=manager", True, False),
         ("node.role != worker", False, True),
     ],
 )
-def test_worker_on_manager_host_matches_both_roles(text: str, alone: bool, beside_a_manager: bool) -> None:
+def test_worker_on_manager_host_counts_as_a_manager(text: str, alone: bool, beside_a_manager: bool) -> None:
     constraint, w1 = parse_constraint(text), local.node("w1", 1)
     assert constraint.allows(w1) is alone
     w1.host_manager_id = "node-m1"
