@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -17,6 +17,7 @@ _HOST_FAULT_DELAY_S: Final = 0.5
 _LONGEST_CAUSE: Final = 300
 _MAX_RUNS: Final = 32
 _MAX_TIMES: Final = 1000
+_MAX_PASSED_TIMES: Final = 10_000
 
 
 def may_restart(task: types.Task, slot_tasks: Iterable[types.Task], policy: types.RestartPolicy) -> bool:
@@ -51,17 +52,37 @@ def allows(
 def earlier_attempts(
     task: types.Task, slot_tasks: Iterable[types.Task], policy: types.RestartPolicy
 ) -> types.RestartAttempts:
-    """Return the attempts that the slot's other tasks of the same spec version have used."""
+    """Return the attempts that the slot used for the same spec version before this task."""
+    if task.HasField("earlier_attempts") or not policy.max_attempts:
+        return task.earlier_attempts
+    # 0.8.0 created it, and has kept the other tasks to be counted.
+    others = (e for e in slot_tasks if e.meta.id != task.meta.id and e.spec_version == task.spec_version)
+    return _sum(map(_own_attempts, others), policy)
+
+
+def attempts_for_next(task: types.Task, slot_tasks: Sequence[types.Task]) -> types.RestartAttempts:
+    """Return the `earlier_attempts` of a task that is about to join these."""
+    policy = task.spec.restart
+    last = next((each for each in reversed(slot_tasks) if each.spec_version == task.spec_version), None)
+    used = () if last is None else (earlier_attempts(last, slot_tasks, policy), _own_attempts(last))
+    return _sum(used, policy, since=seconds(task.state_at) - seconds(policy.window))
+
+
+def _own_attempts(task: types.Task) -> types.RestartAttempts:
+    local = local_attempts(task.local_restarts, task.spec_version)
+    ends = [seconds(task.state_at)] if task.state in _ATTEMPT_STATES and not task.host_fault else []
+    return types.RestartAttempts(count=local.count + len(ends), ended_at=[*local.ended_at, *ends])
+
+
+def _sum(
+    used: Iterable[types.RestartAttempts], policy: types.RestartPolicy, since: float = -math.inf
+) -> types.RestartAttempts:
     count, times = 0, list[float]()
-    for other in slot_tasks if policy.max_attempts else ():
-        if other.meta.id != task.meta.id and other.spec_version == task.spec_version:
-            local = local_attempts(other.local_restarts, task.spec_version)
-            ends = (
-                [seconds(other.state_at)] if other.state in _ATTEMPT_STATES and not other.host_fault else []
-            )
-            count += local.count + len(ends)
-            times += (*local.ended_at, *ends)
-    return types.RestartAttempts(count=count, ended_at=times if seconds(policy.window) else ())
+    for each in used:
+        count += each.count
+        times += (time for time in each.ended_at if time >= since)
+    most = min(policy.max_attempts, _MAX_PASSED_TIMES)
+    return types.RestartAttempts(count=count, ended_at=times[-most:] if seconds(policy.window) else ())
 
 
 def local_attempts(restarts: types.LocalRestarts, spec_version: int) -> types.RestartAttempts:

@@ -99,6 +99,7 @@ def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> 
         "eviction_wait",
         "eviction_wait_is_quorum",
         "local_restarts",
+        "earlier_attempts",
         "reason",
         "message_crc",
     ):

@@ -3918,6 +3918,7 @@ class Task(_message.Message):
     EXPECTED_DATA_FIELD_NUMBER: _builtins.int
     ACCEPTS_EMPTY_FIELD_NUMBER: _builtins.int
     LACKS_ENGINE_FIELD_NUMBER: _builtins.int
+    EARLIER_ATTEMPTS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
@@ -4016,6 +4017,10 @@ class Task(_message.Message):
     def expected_data(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpectedData]:
         """set with its node. Since 0.8.0"""
 
+    @_builtins.property
+    def earlier_attempts(self) -> Global___RestartAttempts:
+        """Those that its slot had used for this spec version when it was created, if the policy has a limit. Since 0.9.0"""
+
     def __init__(
         self,
         *,
@@ -4059,10 +4064,11 @@ class Task(_message.Message):
         expected_data: _abc.Iterable[Global___ExpectedData] | None = ...,
         accepts_empty: _builtins.bool = ...,
         lacks_engine: _builtins.bool = ...,
+        earlier_attempts: Global___RestartAttempts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["evicted_at", b"evicted_at", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "meta", b"meta", "not_before", b"not_before", "preparation", b"preparation", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["earlier_attempts", b"earlier_attempts", "evicted_at", b"evicted_at", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "meta", b"meta", "not_before", b"not_before", "preparation", b"preparation", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_empty", b"accepts_empty", "after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "evicted_at", b"evicted_at", "eviction", b"eviction", "eviction_wait", b"eviction_wait", "eviction_wait_is_quorum", b"eviction_wait_is_quorum", "exit_code", b"exit_code", "expected_data", b"expected_data", "generic_resources", b"generic_resources", "host_fault", b"host_fault", "host_restarted", b"host_restarted", "kept", b"kept", "lacks_engine", b"lacks_engine", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "preparation", b"preparation", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unkillable", b"unkillable", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_empty", b"accepts_empty", "after", b"after", "attachments", b"attachments", "chosen_node_id", b"chosen_node_id", "container_id", b"container_id", "desired_state", b"desired_state", "earlier_attempts", b"earlier_attempts", "evicted_at", b"evicted_at", "eviction", b"eviction", "eviction_wait", b"eviction_wait", "eviction_wait_is_quorum", b"eviction_wait_is_quorum", "exit_code", b"exit_code", "expected_data", b"expected_data", "generic_resources", b"generic_resources", "host_fault", b"host_fault", "host_restarted", b"host_restarted", "kept", b"kept", "lacks_engine", b"lacks_engine", "left_behind", b"left_behind", "local_restarts", b"local_restarts", "message", b"message", "message_crc", b"message_crc", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "preparation", b"preparation", "reason", b"reason", "restored", b"restored", "retained", b"retained", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "stand_in", b"stand_in", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded", "unkillable", b"unkillable", "unreachable", b"unreachable", "volume_warning", b"volume_warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

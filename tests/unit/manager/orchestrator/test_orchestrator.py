@@ -13,7 +13,7 @@ from swarmnet.core.limits import TASK_HISTORY
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.core.text.timestamps import duration, seconds
+from swarmnet.core.text.timestamps import duration, seconds, stamp
 from swarmnet.manager.loops.loop import AGAIN, BATCH
 from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler
 from swarmnet.manager.orchestrator.orchestrator import _MAX_CHANGED
@@ -137,6 +137,27 @@ def test_attempts_are_limited() -> None:
         local.settle(state, *ALL, now=now)
     assert by_slot(state) == {}
     assert len(local.tasks(state, ended=True)) == 3
+
+
+@pytest.mark.parametrize("as_in_0_8", [False, True])
+@pytest.mark.parametrize(("window_s", "runs"), [(0, 21), (3600, 21), (60, 30)])
+def test_attempts_outlive_the_history(window_s, runs, as_in_0_8):
+    policy = restart_policy(types.RESTART_CONDITION_ANY, attempts=20)
+    policy.window.FromSeconds(window_s)
+    state, now, made = swarm(local.service("web", restart=policy)), local.NOW, 0
+    while made < 30 and (task := by_slot(state).get(1)):
+        made += 1
+        is_old = as_in_0_8 and made <= 15  # that release stores no count, and keeps all tasks
+        ended = types.Task(state=types.TASK_STATE_FAILED, state_at=stamp(now))
+        local.edit(state, types.Task, task.meta.id, lambda old, new=ended: old.MergeFrom(new))
+        for _ in range(2):
+            now += 2
+            local.settle(state, *(ALL[:-1] if is_old else ALL), now=now)
+        for each in state.all(types.Task) if is_old else ():
+            local.edit(state, types.Task, each.meta.id, lambda old: old.ClearField("earlier_attempts"))
+        if as_in_0_8 and made == 15:
+            local.settle(state, *ALL, now=now)
+    assert (made, len(state.all(types.Task))) == (runs, TASK_HISTORY + 1)
 
 
 def test_slot_history_keeps_only_the_newest_tasks() -> None:
