@@ -84,6 +84,9 @@ def connect(fake: FakeSwarm, swarm: Store) -> None:
 
     def answer(name: str, request: Message) -> Message:
         set_caller(Caller("", CallerRole.CLIENT))
-        return asyncio.run(getattr(api, name)(request, NO_CONTEXT))  # type: ignore[no-any-return]
+        response = asyncio.run(getattr(api, name)(request, NO_CONTEXT))
+        if isinstance(response, Message):
+            return response
+        return getattr(control, f"{name}Response").FromString(response)  # a large list is encoded already
 
     fake.answers |= {each.name: [partial(answer, each.name)] for each in METHODS.values()}

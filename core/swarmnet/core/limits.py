@@ -106,6 +106,8 @@ MIN_RECONNECT_LIMIT_S: Final = 60
 MAX_RECONNECT_LIMIT_S: Final = 30 * 86400
 MAX_COMMAND_BYTES: Final = 512 * 1024
 """The maximum size of a Raft command. A larger change is refused before it is proposed."""
+MAX_SPEC_BYTES: Final = 120 * 1024
+"""The maximum size of a service's spec. One command can hold four: two in the service, and two in tasks."""
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
 """The largest gRPC message that a manager accepts."""
 MAX_ANSWER_BYTES: Final = 32 * 1024 * 1024

@@ -63,6 +63,9 @@ class Batch:
     def full(self) -> bool:
         return self._objects >= self._max_objects or self._bytes >= BATCH_BYTES
 
+    def has_room_for(self, size_bytes: int) -> bool:
+        return not self._objects or self._bytes + size_bytes < BATCH_BYTES
+
 
 class Loop:
     """A control loop that runs `plan` when an object of `kinds` changes, on `wake`, and when it is due."""
