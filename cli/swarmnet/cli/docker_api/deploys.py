@@ -27,6 +27,7 @@ class Deploys:
 
     def __init__(self) -> None:
         self._by_sender: dict[Hashable, DockerDeploy] = {}
+        self._lookups: dict[tuple[Hashable, str], bool] = {}
 
     def begin(self, request: web.Request, stack: str, services: Iterable[types.Service]) -> None:
         """Follow the sender of a request that has listed a stack's services."""
@@ -43,6 +44,16 @@ class Deploys:
         """Return the deploy to which a request to create or update a service belongs, if any."""
         deploy = self._by_sender.get(_sender_of(request))
         return deploy if deploy and deploy.stack == spec.labels.get(STACK_LABEL) else None
+
+    def note_lookup(self, request: web.Request, image: str) -> None:
+        """Note that a client wants the image that a tag names now. If it gets no digest, it sends the tag."""
+        self._lookups[_sender_of(request), image] = True
+        if len(self._lookups) > _MAX_DEPLOYS:
+            del self._lookups[next(iter(self._lookups))]
+
+    def take_lookup(self, request: web.Request, image: str) -> bool:
+        """Report whether the sender of a request to create or update a service has looked up its tag."""
+        return self._lookups.pop((_sender_of(request), image.partition("@")[0]), False)
 
 
 def listed_stack(filters: Filters) -> str:

@@ -97,6 +97,8 @@ async def create_service(request: web.Request) -> web.Response:
     wanted = control.CreateServiceRequest(
         spec=parsed.spec, as_given=parsed.as_given, registry_auth=auth, stack_file=file
     )
+    has_looked_up = gateway_of(request).deploys.take_lookup(request, parsed.spec.image)
+    wanted.use_engine_copies = is_docker_cli(request) and not has_looked_up  # --no-resolve-image
     with _only_swarm_networks():
         created = await gateway_of(request).swarm.CreateService(wanted)
     if deploy:
@@ -126,8 +128,8 @@ async def update_service(request: web.Request) -> web.Response:
         registry_auth=auth,
         stack_file=file,
     )
-    if parsed.spec.force_update:  # a forced update also picks up a tag that has moved
-        wanted.resolve_image = parsed.spec.force_update != (await _find(request)).service.spec.force_update
+    wanted.resolve_image = await _wants_current_image(request, parsed.spec)
+    wanted.use_engine_copies = is_docker_cli(request) and not wanted.resolve_image
     with _only_swarm_networks():
         done = await swarm.UpdateService(wanted)
     if deploy:
@@ -137,6 +139,16 @@ async def update_service(request: web.Request) -> web.Response:
         warnings.append("registryAuthFrom has no effect: the service keeps its current registry credentials")
     warnings += [*await _kept_modes(request, done.service), *await _confirm(request, done.service)]
     return json_response({"Warnings": warnings or None})
+
+
+async def _wants_current_image(request: web.Request, spec: types.ServiceSpec) -> bool:
+    """Report whether an update picks up a tag that has moved: its client has looked, or it is forced."""
+    if gateway_of(request).deploys.take_lookup(request, spec.image):
+        return True
+    if not spec.force_update:
+        return False
+    current = (await _find(request)).service.spec
+    return spec.force_update != current.force_update and bool(current.image_digest)  # not a local build
 
 
 async def _confirm(request: web.Request, view: control.ServiceView) -> list[str]:

@@ -60,11 +60,13 @@ async def info(request: web.Request) -> web.Response:
     return json_response(engine_info | {"Swarm": await _swarm(gateway)})
 
 
-@ROUTES.get("/distribution/{image:host(:latest)?}/json")
+@ROUTES.get("/distribution/{image:.+}/json")
 async def find_image(request: web.Request) -> web.Response:
-    """Return an empty descriptor for the `host` image, whose digest clients request before creating a
-    service.
-    """
+    """Look up a tag with the engine, as clients do before they deploy. The `host` image has no digest."""
+    gateway, image = gateway_of(request), request.match_info["image"]
+    gateway.deploys.note_lookup(request, image)
+    if image not in ("host", "host:latest"):
+        return await gateway.engine.relay(request)
     return json_response({"Descriptor": {"mediaType": "", "digest": "", "size": 0}, "Platforms": []})
 
 

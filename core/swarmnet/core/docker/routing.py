@@ -16,7 +16,7 @@ _GATEWAY_ID: Final = re.compile(r"[0-9a-f]+")
 _END: Final = b"\r\n\r\n"
 _SWARMNET_PATHS: Final = re.compile(
     r"/(_ping|version|info|events|swarm|nodes|services|tasks|secrets|configs|networks)(/.*)?|/containers/create"
-    r"|/distribution/host(:latest)?/json"
+    r"|/distribution/.+/json"
 )
 _UPGRADE: Final = re.compile(rb"\r\nupgrade[ \t]*:", re.IGNORECASE)
 

@@ -2049,10 +2049,13 @@ class CreateServiceRequest(_message.Message):
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     UPCOMING_ADDRESSES_FIELD_NUMBER: _builtins.int
     STACK_FILE_FIELD_NUMBER: _builtins.int
+    USE_ENGINE_COPIES_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """as in CreateNetworkRequest"""
     as_given: _builtins.bytes
     """stored as spec.as_given"""
+    use_engine_copies: _builtins.bool
+    """If all workers have Docker engines, record no digest, so that each runs its own copy of the tag. Since 0.9.0."""
     @_builtins.property
     def spec(self) -> _types_pb2.ServiceSpec: ...
     @_builtins.property
@@ -2076,10 +2079,11 @@ class CreateServiceRequest(_message.Message):
         as_given: _builtins.bytes = ...,
         upcoming_addresses: _abc.Iterable[_types_pb2.FixedAddress] | None = ...,
         stack_file: _types_pb2.StackFile | None = ...,
+        use_engine_copies: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec", "stack_file", b"stack_file"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "registry_auth", b"registry_auth", "request_id", b"request_id", "spec", b"spec", "stack_file", b"stack_file", "upcoming_addresses", b"upcoming_addresses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "registry_auth", b"registry_auth", "request_id", b"request_id", "spec", b"spec", "stack_file", b"stack_file", "upcoming_addresses", b"upcoming_addresses", "use_engine_copies", b"use_engine_copies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2333,6 +2337,7 @@ class UpdateServiceRequest(_message.Message):
     EXACT_FIELD_NUMBER: _builtins.int
     UPCOMING_ADDRESSES_FIELD_NUMBER: _builtins.int
     STACK_FILE_FIELD_NUMBER: _builtins.int
+    USE_ENGINE_COPIES_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
@@ -2344,6 +2349,8 @@ class UpdateServiceRequest(_message.Message):
     """look up the digest of the image's tag again, even if the image is unchanged"""
     exact: _builtins.bool
     """as in GetRequest"""
+    use_engine_copies: _builtins.bool
+    """as in CreateServiceRequest, for a new image or with `resolve_image`, which it overrides"""
     @_builtins.property
     def spec(self) -> _types_pb2.ServiceSpec: ...
     @_builtins.property
@@ -2371,10 +2378,11 @@ class UpdateServiceRequest(_message.Message):
         exact: _builtins.bool = ...,
         upcoming_addresses: _abc.Iterable[_types_pb2.FixedAddress] | None = ...,
         stack_file: _types_pb2.StackFile | None = ...,
+        use_engine_copies: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["registry_auth", b"registry_auth", "spec", b"spec", "stack_file", b"stack_file"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "exact", b"exact", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "resolve_image", b"resolve_image", "spec", b"spec", "stack_file", b"stack_file", "upcoming_addresses", b"upcoming_addresses", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "exact", b"exact", "ref", b"ref", "registry_auth", b"registry_auth", "request_id", b"request_id", "resolve_image", b"resolve_image", "spec", b"spec", "stack_file", b"stack_file", "upcoming_addresses", b"upcoming_addresses", "use_engine_copies", b"use_engine_copies", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 from tests.unit.control_api import make_swarm
 from tests.unit.docker_gateway import Docker, serving
-from tests.unit.local_raft import put, remove, service
+from tests.unit.local_raft import edit, put, remove, service
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.parsing.filters import Filter, has_label
@@ -90,9 +90,24 @@ async def test_task_that_is_not_healthy_yet_is_starting(docker: Docker) -> None:
     assert (status["State"], status["Message"], "Err" in status) == ("starting", task.message, False)
 
 
-async def test_only_a_forced_update_resolves_the_image_again(docker: Docker) -> None:
-    for forced in (True, False):
-        web = (await docker.get("/services/web")).body
-        web["Spec"]["TaskTemplate"]["ForceUpdate"] = 1
-        await docker.post("/services/web/update", web["Spec"], version=str(web["Version"]["Index"]))
-        assert dict(docker.swarm.asked)["UpdateService"].resolve_image is forced
+@pytest.mark.parametrize(
+    ("digest", "is_forced", "looks_up", "expected"),
+    [
+        ("sha256:1", False, False, "engines' copies"),
+        ("sha256:1", True, False, "resolved"),
+        ("", True, False, "engines' copies"),
+        ("", False, True, "resolved"),
+    ],
+)
+async def test_update_resolves_the_tag_if_dockers_client_would(docker, digest, is_forced, looks_up, expected):
+    state, cli = docker.store.state, {"User-Agent": "Docker-Client/28.5.2 (linux)"}
+    web = (await docker.get("/services/web")).body
+    edit(state, types.Service, web["ID"], lambda each: setattr(each.spec, "image_digest", digest))
+    web["Spec"]["TaskTemplate"]["ForceUpdate"] = int(is_forced)
+    web["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = "host"
+    if looks_up:
+        await docker.http.get("/distribution/host/json", headers=cli)
+    path = f"/services/web/update?version={state.get(types.Service, web['ID']).meta.version}"
+    await docker.http.post(path, json=web["Spec"], headers=cli)
+    asked = dict(docker.swarm.asked)["UpdateService"]
+    assert (asked.resolve_image, asked.use_engine_copies) == (expected == "resolved", expected != "resolved")

@@ -169,10 +169,41 @@ async def test_loaded_image_is_not_looked_up(swarm: Swarm) -> None:
     assert (await swarm.create(), swarm.users) == ("", [])
 
 
-async def test_engines_keep_using_their_local_images(swarm: Swarm) -> None:
+def add_engines(swarm: Swarm) -> None:
     for node in ("node-w1", "node-w2"):
         swarm.add_capabilities(node, executors=["docker"])
-    assert (await swarm.create(), swarm.users) == ("", [])
+
+
+async def test_engines_run_the_image_that_the_tag_names_now(swarm: Swarm) -> None:
+    add_engines(swarm)
+    assert await swarm.create() == ONE
+    swarm.tags[IMAGE] = TWO
+    assert await swarm.update(resolve_image=True) == (TWO, 2, 0)
+
+
+async def test_engines_use_their_copies_with_a_warning_if_the_lookup_fails(swarm: Swarm) -> None:
+    add_engines(swarm)
+    assert await swarm.create("local-build") == ""
+    assert "run that node's copy" in swarm.warnings[0]
+
+
+async def test_engines_use_their_copies_on_request(swarm: Swarm) -> None:
+    add_engines(swarm)
+    assert (await swarm.create(use_engine_copies=True), swarm.users) == ("", [])
+    assert await swarm.update(resolve_image=True) == (ONE, 2, 0)
+    assert await swarm.update(use_engine_copies=True) == (ONE, 2, 0)
+    assert await swarm.update(resolve_image=True, use_engine_copies=True) == ("", 3, 0)
+
+
+async def test_process_tasks_need_a_digest_despite_that_request(swarm: Swarm) -> None:
+    assert await swarm.create(use_engine_copies=True) == ONE
+    swarm.tags[IMAGE] = TWO
+    assert await swarm.update(resolve_image=True, use_engine_copies=True) == (ONE, 1, 0)
+
+
+async def test_engines_need_no_lookup_of_a_given_digest(swarm: Swarm) -> None:
+    add_engines(swarm)
+    assert (await swarm.create(f"{IMAGE}@{TWO}"), swarm.users) == ("", [])
 
 
 async def test_nothing_is_pulled_while_older_nodes_remain(swarm: Swarm) -> None:

@@ -215,11 +215,18 @@ async def test_loaded_image_is_not_replaced_from_docker_hub(swarm):
     assert (swarm.service.spec.image, swarm.users) == ("me/web:3", [])
 
 
-async def test_unchanged_tag_on_engines_gets_a_warning(swarm):
+async def test_reused_tag_updates_engines_too(swarm):
     swarm.equip(executors=["docker"])
     await swarm.deploy()
+    swarm.tags["1"] = TWO
+    assert not (await swarm.update(f"{APP}:1")).warnings
+    assert swarm.service.spec.image_digest == TWO
+
+
+async def test_unchanged_tag_of_a_loaded_image_gets_a_warning(swarm):
+    swarm.equip(images=[f"{APP}:1"])
+    await swarm.deploy()
     assert "new tag" in (await swarm.update(f"{APP}:1")).warnings[0]
-    assert not (await swarm.update(f"{APP}:1@{TWO}")).warnings
 
 
 async def test_failing_image_cannot_restore_a_mount_that_an_operator_removed(swarm):

@@ -278,14 +278,17 @@ class Planner:
             spec, replace(record, replicas=spec.replicas, origin=origin, may_start=has_ended)
         )
         if existing is None:
-            item.action, item.request = "create, stopped", control.CreateServiceRequest(spec=stopped)
+            item.action = "create, stopped"
+            item.request = control.CreateServiceRequest(
+                spec=stopped, use_engine_copies=True
+            )  # as Docker does
         elif not is_outdated(Move(item.name, docker, ours), document):
             item.action, stopped = "is imported, and stopped", existing.spec
         else:
             item.action = "update, because it has changed in Docker"
             item.notes += ["loses any changes that were made while it ran in swarmnet"] * (record.turn > 0)
             item.request = control.UpdateServiceRequest(
-                ref=existing.meta.id, version=existing.meta.version, spec=stopped
+                ref=existing.meta.id, version=existing.meta.version, spec=stopped, use_engine_copies=True
             )
         planned = types.Service(meta=types.Meta(id="planned"), spec=stopped)
         imported = replace(ours, nodes=self._labelled_workers, services={item.name: planned})
