@@ -91,12 +91,10 @@ async def test_placeholders_per_service_are_limited(api: Control) -> None:
 
 async def test_oversized_expansion_does_not_break_the_nodes_assignment(api: Control, swarm: Store) -> None:
     await make_config(api, b"{{.Task.Slot}}")
-    volume = types.Mount(
-        target="/data", volume_labels={"com.docker.a": "{{.Node.Hostname}}" * MAX_PLACEHOLDERS}
-    )
+    volume = types.Mount(target="/data", volume_labels={"com.docker.a": "{{.Node.Hostname}}" * 1000})
     site = types.FileReference(name="site", target="/run/site")
     await create_service(mounts=[volume], configs=[site])(api)
-    hostname = "n" * (MAX_FILLED_BYTES // MAX_PLACEHOLDERS + 1)
+    hostname = "n" * (MAX_FILLED_BYTES // 1000 + 1)
     local.edit(swarm.state, types.Node, "node-w1", lambda each: setattr(each, "hostname", hostname))
     assert [each.data for each in assigned(swarm).blobs] == [b"1"]
 
@@ -129,9 +127,11 @@ async def test_service_from_a_release_without_templates_can_be_updated(api: Cont
 
 
 async def test_update_revalidates_previously_valid_templates(api: Control) -> None:
-    await create_service(env=["A={{.Service.Labels.zone}}"], labels={"zone": "a"})(api)
+    await create_service(env=[f"A{n}={{{{.Service.Labels.zone}}}}" for n in range(16)], labels={"zone": "a"})(
+        api
+    )
     service = (await api.GetService(control.GetRequest(ref="new"), NO_CONTEXT)).service
-    too_long = {"zone": "x" * MAX_FILLED_BYTES}
+    too_long = {"zone": "x" * (MAX_FILLED_BYTES // 16)}
     for labels, why in (({}, "asks for the label 'zone'"), (too_long, "the environment is longer")):
         service.spec.labels.clear()
         service.spec.labels.update(labels)
