@@ -15,16 +15,19 @@ if TYPE_CHECKING:
 
 
 def needed_feature(request: Message) -> Feature | None:
-    """Return a feature that the request's services use, and that 0.5.0 would accept but ignore."""
+    """Return a feature that the request's services use, and that an older manager would accept but ignore."""
     specs = []
     if isinstance(request, (control.CreateServiceRequest, control.UpdateServiceRequest)):
         specs = [request.spec]
     elif isinstance(request, control.CheckChangesRequest):
         specs = [spec for e in request.changes for spec in (e.create_service.spec, e.update_service.spec)]
+    has_subpath = any(mount.volume_subpath for spec in specs for mount in spec.mounts)
     for spec in specs:
-        if spec.stateful or spec.addresses:
+        if has_subpath or spec.stateful or spec.addresses:
             from swarmnet.core.compat.features import Feature  # deferred for start-up time
 
+            if has_subpath:
+                return Feature.VOLUME_SUBPATHS
             return Feature.STATEFUL if spec.stateful else Feature.FIXED_ADDRESSES
     return None
 

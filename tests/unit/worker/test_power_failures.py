@@ -113,7 +113,7 @@ def test_result_of_the_first_task_survives(tmp_path, power, monkeypatch):
 def test_volume_that_was_filled_from_an_image_survives(tmp_path, power, monkeypatch):
     monkeypatch.setattr(volumes, "syncfs", power.sync_all)
     write_tree(tmp_path / "image", {"rows": b"content"})
-    create_task(tmp_path, (tmp_path / "volume", (tmp_path / "image",)))
+    create_task(tmp_path, volumes.Folder(tmp_path / "volume", "", (tmp_path / "image",)))
     for each in (tmp_path, tmp_path / "volume"):  # names may reach the disk before contents
         sync_folder(each)
     assert power.survivors("volume/") == {"volume/rows": b"content"}

@@ -115,6 +115,7 @@ def _read_mount(spec: types.ServiceSpec, mount: Fields) -> None:
         volume_options=driver.labels("Options"),
         volume_labels=volume.labels("Labels"),
         volume_nocopy=volume.flag("NoCopy"),
+        volume_subpath=volume.text("Subpath"),
     )
     mount.ignore("Consistency")  # used only by Docker Desktop
 

@@ -171,6 +171,7 @@ def volume_options(mount: types.Mount) -> Document:
     options = {
         "NoCopy": mount.volume_nocopy,
         "Labels": ordered(mount.volume_labels),
+        "Subpath": mount.volume_subpath,
         "DriverConfig": {name: value for name, value in driver.items() if value},
     }
     return {name: value for name, value in options.items() if value}

@@ -30,6 +30,10 @@ def is_single(spec: types.ServiceSpec) -> bool:
     return spec.mode == types.SERVICE_MODE_REPLICATED and spec.replicas == 1
 
 
+def is_scaled_to_zero(spec: types.ServiceSpec) -> bool:
+    return spec.mode == types.SERVICE_MODE_REPLICATED and not spec.replicas
+
+
 def endless_job_error() -> InvalidArgument:
     return InvalidArgument(
         "a job cannot have the restart condition any: it would never be over", hint="Use on-failure or none."

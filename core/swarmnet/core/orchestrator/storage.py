@@ -14,7 +14,7 @@ from pathlib import PurePath
 from typing import Final, NamedTuple, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.mounts import LOCAL
+from swarmnet.core.orchestrator.mounts import LOCAL, with_subpath
 
 Storage: TypeAlias = "types.Storage.ValueType"
 
@@ -148,12 +148,12 @@ def location_of(mount: types.Mount) -> str:
 
     backing, options = declared_backing(mount), mount.volume_options
     if backing.kind is Kind.DIRECTORY:
-        place = posixpath.normpath(backing.path)
+        place = posixpath.normpath(with_subpath(backing.path, mount))
     elif backing.kind is Kind.FILE_SYSTEM:
         servers = [each for each in options.get("o", "").split(",") if each.startswith("addr=")]
-        place = " ".join(["server", *servers, options.get("device", "").rstrip("/")])
+        place = " ".join(["server", *servers, with_subpath(options.get("device", "").rstrip("/"), mount)])
     else:
-        place = f"volume {mount.source}"
+        place = f"volume {with_subpath(mount.source, mount)}"
     return sha256(place.encode()).hexdigest()[:16]
 
 

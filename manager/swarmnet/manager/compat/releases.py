@@ -43,7 +43,9 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
 
 
 def check_restrictions(view: State | Transaction, spec: types.ServiceSpec) -> None:
-    """Raise FailedPrecondition if a node would ignore an egress policy, sources, addresses or `stateful`."""
+    """Raise FailedPrecondition if a node would ignore an option that restricts the service's tasks."""
+    if any(each.volume_subpath for each in spec.mounts):
+        require_feature(view, Feature.VOLUME_SUBPATHS)
     if spec.addresses:
         require_feature(view, Feature.FIXED_ADDRESSES)
     if spec.stateful:

@@ -22,7 +22,7 @@ _REQUESTS: Final[dict[str, type[CreateServiceRequest | UpdateServiceRequest]]] =
 
 def check_forwardable(state: State, method: str, request: bytes) -> None:
     """Raise FailedPrecondition for a restriction that an older leader would store and never enforce."""
-    if method in _REQUESTS and not is_enabled(state, Feature.STATEFUL):  # the newest restriction
+    if method in _REQUESTS and not is_enabled(state, Feature.VOLUME_SUBPATHS):  # the newest restriction
         with suppress(DecodeError):  # the leader refuses the request
             check_restrictions(state, _REQUESTS[method].FromString(request).spec)
     if method == "UpdateServiceImage":  # an older leader's refusal would not say why

@@ -228,6 +228,17 @@ def test_database_stays_with_its_data_after_its_unchanged_file_and_a_drain(both)
     assert {each.node_id for each in both.starts if each.spec.name == "shop_db"} == {"node-w3"}
 
 
+def test_services_that_share_a_volume_keep_their_subpaths_and_its_host(both):
+    for name in "ab":
+        both.docker.add(f"shop_{name}", "w3", container=mount("shop_data", VolumeOptions={"Subpath": name}))
+    both.copies("shop_data", "w3")
+    both.migrate("import --apply")
+    both.migrate("switch shop")
+    for name in "ab":
+        assert both.spec(f"shop_{name}").mounts[0].volume_subpath == name
+        assert both.running_on(f"shop_{name}") == ["w3"]
+
+
 def test_import_is_refused_until_the_cluster_protects_single_replicas(both):
     both.add_shop()
     local.set_version(both.state, V0_8)

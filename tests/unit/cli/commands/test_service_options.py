@@ -85,7 +85,7 @@ def test_equivalent_spellings_give_the_same_spec(line: str, same: str) -> None:
     assert created(line) == created(same) != created("")
 
 
-@pytest.mark.parametrize("key", ["consistency=cached", "bind-nonrecursive", "volume-subpath=x"])
+@pytest.mark.parametrize("key", ["consistency=cached", "bind-nonrecursive", "image-subpath=x"])
 def test_unsupported_mount_field_is_rejected_with_a_workaround(key: str) -> None:
     with pytest.raises(InvalidArgument, match=f"{key.partition('=')[0]} is not supported") as refused:
         created(f"--mount type=bind,src=/a,dst=/b,{key}")

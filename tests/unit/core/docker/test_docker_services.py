@@ -228,7 +228,7 @@ def test_negative_generic_resource_count_is_rejected() -> None:
 
 def test_mount_options_round_trip() -> None:
     driver = {"Name": "local", "Options": {"type": "nfs", "device": ":/data", "o": "addr=192.0.2.1"}}
-    options = {"NoCopy": True, "Labels": {"a": "b"}, "DriverConfig": driver}
+    options = {"NoCopy": True, "Labels": {"a": "b"}, "Subpath": "site", "DriverConfig": driver}
     volume = {"Type": "volume", "Source": "data", "Target": "/x", "VolumeOptions": options}
     bound = {"Type": "bind", "Source": "/", "Target": "/y", "BindOptions": {"Propagation": "rslave"}}
     spec = service_request(service_with_container(Mounts=[volume, bound])).spec

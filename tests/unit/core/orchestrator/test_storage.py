@@ -51,6 +51,14 @@ def test_export_is_the_same_data_under_any_volume_name_and_with_a_final_slash():
     assert export("a", ":/db") == export("b", ":/db/") != export("a", ":/dbX")
 
 
+@pytest.mark.parametrize("options", [{"type": "nfs", "o": "addr=nas"}, {"o": "bind"}])
+def test_subpath_is_the_same_data_as_a_longer_device(options):
+    def part(device, subpath=""):
+        return location_of(types.Mount(volume_options=options | {"device": device}, volume_subpath=subpath))
+
+    assert part("/srv/", "./a/") == part("/srv/a") != part("/srv", "b") != part("/srv", ".") == part("/srv")
+
+
 def test_locations_stay_as_workers_have_recorded_them():
     mounts = volume(), volume(o="bind", device="/srv"), volume(type="nfs", o="addr=nas", device=":/db")
     assert list(map(location_of, mounts)) == ["57adfef98ea965b6", "a3d9ac4fdee9c242", "24f46272aeb9aa6a"]

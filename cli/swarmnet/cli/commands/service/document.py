@@ -103,7 +103,8 @@ def _stateful_text(view: control_pb2.ServiceView) -> str:
 
 
 def _mount_text(mount: types.Mount) -> str:
-    return f"{mount_document(mount)['Type']} {mount.source}".strip()
+    subpath = f", subpath {mount.volume_subpath}" if mount.volume_subpath else ""
+    return f"{mount_document(mount)['Type']} {mount.source}{subpath}".strip()
 
 
 def _status_lines(status: types.UpdateStatus) -> Mapping[str, str]:

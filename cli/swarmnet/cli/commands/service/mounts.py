@@ -28,6 +28,7 @@ _KNOWN: Final = (
     "bind-propagation",
     "volume-driver",
     "volume-nocopy",
+    "volume-subpath",
 )
 _UNSUPPORTED: Final[Mapping[str, str]] = {
     "consistency": "Omit it: mounts are always consistent.",
@@ -35,7 +36,6 @@ _UNSUPPORTED: Final[Mapping[str, str]] = {
         ("bind-nonrecursive", "bind-recursive"),
         "Omit it: submounts are always included. Bind a directory that has none.",
     ),
-    "volume-subpath": "Mount the whole volume, or bind a directory of the node: type=bind,source=/PATH.",
     "image-subpath": "Mount a volume, or a directory of the node.",
 }
 """Unsupported docker fields, each with a workaround."""
@@ -67,6 +67,7 @@ def parse_mount(text: str) -> types.Mount:
         volume_options=pairs["volume-opt"],
         volume_labels=pairs["volume-label"],
         volume_nocopy=flags["volume-nocopy"],
+        volume_subpath=fields.get("volume-subpath", ""),
     )
 
 

@@ -188,7 +188,8 @@ def _files(service: Document, kind: str, path: str, scope: Scope) -> list[Docume
 
 def _mount(mount: Document, path: str, scope: Scope) -> Document:
     source, tmpfs_size = mount.get("source"), mount.get("tmpfs", {}).get("size")
-    options = _compact(NoCopy=mount.get("volume", {}).get("nocopy"))
+    volume = mount.get("volume", {})
+    options = _compact(NoCopy=volume.get("nocopy"), Subpath=volume.get("subpath"))
     if mount["type"] == "volume" and source:
         options |= scope.volumes.get(source, {})
         scope.budget.charge(path, characters=len(str(options)))

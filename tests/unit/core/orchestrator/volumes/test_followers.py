@@ -116,7 +116,7 @@ create db data; run db w2
     create app data                                 -> none
 """)
 def test_new_writer_goes_to_what_it_reads_unless_it_would_share_what_it_writes(steps, expected):
-    assert describe(followers.join_for_reading(Swarm(steps).pending())) == expected
+    assert describe(followers.join_for_input(Swarm(steps).pending())) == expected
 
 
 @table("""

@@ -6,7 +6,7 @@ import asyncio
 import os
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -15,7 +15,8 @@ from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, be
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.worker.orchestrator.process import launch_fields
-from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
+from swarmnet.worker.orchestrator.process.taskdir import Launch, TaskDirectory
+from swarmnet.worker.orchestrator.process.volumes import NamedVolumes, prepare
 from swarmnet.worker.orchestrator.shim import task_mounts
 from swarmnet.worker.orchestrator.task_spec import has_ended
 
@@ -24,6 +25,7 @@ pytestmark = pytest.mark.root
 __all__ = ["bench", "namespace"]
 
 AT = "/run/data"
+Part = tuple[Path, Callable[[str], types.Mount]]
 
 
 def volume(driver: str = "", **options: str) -> types.Mount:
@@ -191,3 +193,101 @@ async def test_a_task_sees_what_its_host_mounts_later(bench: Bench, shared: Path
     (shared / "later/new").touch()
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log() == "seen\n"
+
+
+@pytest.fixture(params=["named", "bound"])
+def part(request: pytest.FixtureRequest, bench: Bench, tmp_path_factory: pytest.TempPathFactory) -> Part:
+    """Fill a volume. Return its directory, and a function that gives the mount of a subpath."""
+    is_named = request.param == "named"
+    root = bench.state_dir / "volumes/data" if is_named else tmp_path_factory.mktemp("bound") / "data"
+    for folder, name in ((root / "site/deep", "page"), (root.with_name("other"), "secret")):
+        folder.mkdir(parents=True)
+        (folder / name).write_text(name)
+    links = {"in": "site/../site/deep", "up": "../other", "absolute": root.with_name("other"), "loop": "loop"}
+    for name, target in links.items():
+        (root / name).symlink_to(target)
+    options = {} if is_named else {"o": "bind", "device": str(root)}
+    return root, lambda path: types.Mount(
+        source="data", target=AT, volume_options=options, volume_subpath=path, read_only=True
+    )
+
+
+async def test_task_gets_only_the_subpaths_with_their_flags(bench: Bench, part: Part) -> None:
+    mounts = [part[1](each) for each in ("site", "./missing/../site/deep/", "in", "site/deep/page")]
+    for number, mount in enumerate(mounts):
+        mount.target = f"/run/{number}"
+    command = "cd /run; echo 0/* 1/* 2/*; cat 3; touch 0/x 2>&1 | grep -c only"
+    assert await ended(bench, *mounts, command=command) == (
+        "TASK_STATE_COMPLETE",
+        "0/deep 1/page 2/page\npage1\n",
+    )
+
+
+@pytest.mark.parametrize(
+    ("subpath", "why"),
+    [
+        ("missing", "does not exist"),
+        ("up", "leads out"),
+        ("absolute/secret", "leads out"),
+        ("loop", "Too many"),
+    ],
+)
+async def test_unusable_subpath_fails_the_task(bench: Bench, part: Part, subpath: str, why: str) -> None:
+    state, output = await ended(bench, part[1](subpath))
+    assert state == "TASK_STATE_REJECTED"
+    assert re.search(f"cannot mount subpath {subpath} of the volume at {AT}: .*{why}", output)
+    assert not (part[0] / "missing").exists()
+
+
+async def test_link_that_appears_during_the_start_does_not_lead_out(
+    bench: Bench, part: Part, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, create = part[0], TaskDirectory.create
+
+    def create_and_swap(directory: TaskDirectory, launch: Launch) -> None:
+        create(directory, launch)
+        (root / "site").rename(root / "moved")
+        (root / "up").rename(root / "site")
+
+    monkeypatch.setattr(TaskDirectory, "create", create_and_swap)
+    assert "leads out" in (await ended(bench, part[1]("site")))[1]
+
+
+def test_link_that_appears_during_the_fill_does_not_lead_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("image/seed", "data/site", "other"):
+        (tmp_path / name).mkdir(parents=True)
+    os.chown(tmp_path / "image", 7, 7)
+
+    def swap(_: Path) -> None:
+        (tmp_path / "data/site").rename(tmp_path / "data/moved")
+        (tmp_path / "data/site").symlink_to("../other")
+
+    monkeypatch.setattr("swarmnet.worker.orchestrator.process.volumes._sync", swap)
+    for _ in range(2):  # the second start finds the link
+        prepare(tmp_path / "data", (tmp_path / "image",), (9, 9), durable=True, subpath="site")
+    found = {
+        each: (os.listdir(tmp_path / each), (tmp_path / each).stat().st_uid)
+        for each in ("data/moved", "other")
+    }
+    assert found == {"data/moved": (["seed"], 7), "other": ([], 0)}
+
+
+async def test_subpath_of_a_file_system_must_exist_too(bench: Bench) -> None:
+    (wanted := volume(type="tmpfs", device="tmpfs")).volume_subpath = "site"
+    assert "subpath site of the volume at /run/data: it does not exist" in (await ended(bench, wanted))[1]
+
+
+async def test_subpath_of_a_file_system_is_mounted(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmnet.core.orchestrator.mounts.FILE_SYSTEMS", ("sysfs",))  # it needs no server
+    (wanted := volume(type="sysfs", device="sysfs")).volume_subpath = "class"
+    state, output = await ended(
+        bench, wanted, command=f"ls -d {AT}/net; grep -c '/class {AT} ' /proc/self/mountinfo"
+    )
+    assert (state, output) == ("TASK_STATE_COMPLETE", f"{AT}/net\n1\n")
+
+
+async def test_subpath_cannot_reach_a_private_directory(bench: Bench) -> None:
+    (wanted := volume(o="bind", device=str(bench.state_dir.parent))).volume_subpath = bench.state_dir.name
+    assert "contains swarmnet's own directories" in (await ended(bench, wanted))[1]

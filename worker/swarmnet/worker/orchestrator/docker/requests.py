@@ -159,7 +159,8 @@ def _mount(mount: types.Mount, labels: Mapping[str, str], hidden: Sequence[Path]
         for each in covered:
             yield _tmpfs(str(Path(mount.target) / each.relative_to(source)), 4096, 0o700, read_only=True)
     else:
-        _check_volume(mount, hidden)
+        if (volume := file_system(mount)) is not None and volume.kind == "bind":
+            private.check_volume_device(volume.device, hidden)
         options = volume_options(mount)
         if mount.source:
             options["Labels"] = options.get("Labels", {}) | labels
@@ -170,18 +171,6 @@ def _mount(mount: types.Mount, labels: Mapping[str, str], hidden: Sequence[Path]
             "ReadOnly": mount.read_only,
             "VolumeOptions": options,
         }
-
-
-def _check_volume(mount: types.Mount, hidden: Sequence[Path]) -> None:
-    """Raise FailedPrecondition if a bind volume contains private directories, which a volume cannot cover."""
-    volume = file_system(mount)
-    if volume is None or volume.kind != "bind":
-        return
-    if private.hidden_below(Path(volume.device).resolve(), volume.device, hidden):
-        raise FailedPrecondition(
-            f"cannot use {volume.device} as a volume: it contains swarmnet's own directories",
-            hint="Use a subdirectory, or --mount type=bind.",
-        )
 
 
 def _tmpfs(target: str, size: int, mode: int, read_only: bool) -> dict[str, Any]:

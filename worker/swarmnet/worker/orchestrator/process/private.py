@@ -105,6 +105,15 @@ def hidden_below(source: Path, given: str, hidden: Iterable[Path]) -> list[Path]
     return [each for each in hidden if each.is_relative_to(source)]
 
 
+def check_volume_device(device: str, hidden: Iterable[Path]) -> None:
+    """Raise FailedPrecondition if a bind volume contains private directories, which it cannot cover."""
+    if hidden_below(Path(device).resolve(), device, hidden):
+        raise FailedPrecondition(
+            f"cannot use {device} as a volume: it contains swarmnet's own directories",
+            hint="Use a subdirectory, or --mount type=bind.",
+        )
+
+
 def missing_source_error(given: str) -> FailedPrecondition:
     served = (
         "; run `swarmnet docker-api` to serve the swarm's Docker API"

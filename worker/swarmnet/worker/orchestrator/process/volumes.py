@@ -7,10 +7,11 @@ import os
 import secrets
 import shutil
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from hashlib import sha256
 from pathlib import Path
 from threading import Lock
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from swarmnet.api.v1.volumes_pb2 import Volume
@@ -19,6 +20,7 @@ from swarmnet.host.system.files import make_folder, replace_file, sync_folder
 from swarmnet.host.system.libc import syncfs
 from swarmnet.worker.orchestrator.images import merged
 from swarmnet.worker.orchestrator.removal import check_unmounted, remove_tree, rename_unless_full, sweep_tree
+from swarmnet.worker.orchestrator.shim.task_mounts import open_beneath
 
 _REMOVED: Final = ".removed-"
 """The name prefix of a volume that awaits deletion. Real volume names begin with a letter or digit."""
@@ -26,6 +28,14 @@ MODE: Final = 0o755
 """The mode of a new volume, as in docker: a task may have several users."""
 _FILL_LOCKS: Final[WeakValueDictionary[Path, Lock]] = WeakValueDictionary()
 _FILL_LOCKS_LOCK: Final = Lock()
+
+
+class Folder(NamedTuple):
+    """A volume's directory, its mounted part, and the image's directory that fills that if it is empty."""
+
+    path: Path
+    subpath: str
+    source: merged.Entry
 
 
 class NamedVolumes:
@@ -93,7 +103,7 @@ class NamedVolumes:
             if is_used():
                 raise InUse(f"volume {name} is in use")
             check_unmounted(self.folder / name, f"volume {name}")
-            for each in _staging(self.folder / name):
+            for each in list(self.folder.glob(f".{name}:*cop*")):  # see `_staging`
                 shutil.rmtree(each, ignore_errors=True)
             if not rename_unless_full(self.folder / name, self.folder / f"{_REMOVED}{secrets.token_hex(8)}"):
                 remove_tree(self.folder / name)
@@ -112,20 +122,24 @@ def has_files(volume: Path) -> bool:
     return False
 
 
-def prepare(volume: Path, source: merged.Entry, user: tuple[int, int], *, durable: bool) -> None:
-    """Create a volume's directory if needed, and fill an empty one from the image's directory `source`.
+def prepare(
+    volume: Path, source: merged.Entry, user: tuple[int, int], *, durable: bool, subpath: str = ""
+) -> None:
+    """Create a volume's directory if needed, and fill it or its `subpath`, if empty, from `source`.
 
-    A volume that is still empty and owned by root is given to `user`. With `durable`, a power failure cannot
-    leave incomplete files in the volume.
+    A directory that is still empty and owned by root is given to `user`. With `durable`, a power failure
+    cannot leave incomplete files in the volume.
     """
     with _FILL_LOCKS_LOCK:
         lock = _FILL_LOCKS.setdefault(volume, Lock())
-    with lock:
+    with lock, ExitStack() as opened:
         if not volume.exists():
             volume.mkdir(parents=True)
             volume.chmod(MODE)
-        partial, complete = _staging(volume)
-        if source and source[0].is_dir() and not complete.exists() and not any(volume.iterdir()):
+        if (folder := _open_subpath(volume, subpath, opened) if subpath else volume) is None:
+            return
+        partial, complete = _staging(volume, subpath)
+        if source and source[0].is_dir() and not complete.exists() and not any(folder.iterdir()):
             shutil.rmtree(partial, ignore_errors=True)
             try:
                 _copy(source, partial, {})
@@ -134,21 +148,35 @@ def prepare(volume: Path, source: merged.Entry, user: tuple[int, int], *, durabl
                 raise
             if durable and any(partial.iterdir()):
                 _sync(partial)
-            if volume.stat().st_uid == 0:
-                _copy_metadata(source[0], volume)
+            if folder.stat().st_uid == 0:
+                _copy_metadata(source[0], f"{folder}/")  # the slash leads through a descriptor's link
             partial.rename(complete)
         if complete.exists():  # move the entries singly: a running task may have the directory mounted
             for each in complete.iterdir():
-                if not os.path.lexists(volume / each.name):
-                    each.rename(volume / each.name)
+                if not os.path.lexists(folder / each.name):
+                    each.rename(folder / each.name)
             shutil.rmtree(complete)
-        if volume.stat().st_uid == 0 and not any(volume.iterdir()):
-            os.chown(volume, *user)
+        if folder.stat().st_uid == 0 and not any(folder.iterdir()):
+            os.chown(folder, *user)
 
 
-def _staging(volume: Path) -> tuple[Path, Path]:
+def _open_subpath(volume: Path, subpath: str, opened: ExitStack) -> Path | None:
+    """Return a path to a directory in a volume that no task can redirect, or None if there is none.
+
+    The shim then mounts a file, or reports what is wrong.
+    """
+    opened.callback(os.close, root := os.open(volume, os.O_PATH))
+    try:
+        opened.callback(os.close, found := open_beneath(root, f"{subpath}/"))
+    except OSError:
+        return None
+    return Path(f"/proc/self/fd/{found}")
+
+
+def _staging(volume: Path, subpath: str = "") -> tuple[Path, Path]:
     """Return the directories that hold an image's files for a volume during the copy, and after it."""
-    return volume.with_name(f".{volume.name}:copying"), volume.with_name(f".{volume.name}:copied")
+    name = f".{volume.name}:{sha256(subpath.encode()).hexdigest()[:16] if subpath else ''}"
+    return volume.with_name(f"{name}copying"), volume.with_name(f"{name}copied")
 
 
 def _copy(entry: merged.Entry, target: Path, copies: dict[int, Path]) -> None:
@@ -172,7 +200,7 @@ def _copy(entry: merged.Entry, target: Path, copies: dict[int, Path]) -> None:
     _copy_metadata(source, target)
 
 
-def _copy_metadata(source: Path, target: Path) -> None:
+def _copy_metadata(source: Path, target: Path | str) -> None:
     status = source.lstat()
     os.lchown(target, status.st_uid, status.st_gid)  # first, because it clears setuid bits and capabilities
     shutil.copystat(source, target, follow_symlinks=False)

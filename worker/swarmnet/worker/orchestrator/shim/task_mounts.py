@@ -31,7 +31,8 @@ _AT_EMPTY_PATH = 0x1000
 _AT_RECURSIVE = 0x8000
 _OPEN_TREE_CLONE = 1
 _O_CLOEXEC = 0o2000000
-_RESOLVE_NO_SYMLINKS = 4
+_RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS, _RESOLVE_BENEATH = 2, 4, 8
+_LOOKUP_ATTEMPTS = 100
 _MOVE_MOUNT_F_EMPTY_PATH = 4
 _MOVE_MOUNT_T_SYMLINKS = 16
 _FSCONFIG_SET_FLAG = 0
@@ -64,18 +65,31 @@ _MS_PRIVATE, _MS_SLAVE = 1 << 18, 1 << 19
 _STAGING = b"/proc"
 """A temporary mount point. It exists in every task and is not in use during setup."""
 
+_SUBPATH_ERRORS: dict[int | None, str] = {
+    errno.ENOENT: "it does not exist; create it in the volume first",
+    errno.EXDEV: "a symbolic link in it is absolute, or leads out of the volume",
+}
+
 FILES_FD = 6
 """The memfd that holds the concatenated data of the task's secrets and configs."""
 
 
 def encode_mount(
-    kind: str, source: str, target: str, *, read_only: bool, options: str = "", exact: bool = False
+    kind: str,
+    source: str,
+    target: str,
+    *,
+    read_only: bool,
+    options: str = "",
+    exact: bool = False,
+    subpath: str = "",
 ) -> str:
     """Encode a `mount` field of the shim's spec.
 
     `exact` means that the worker has resolved and checked the source, so no symbolic link in it is followed.
+    `subpath` is the part of the source that the task gets.
     """
-    return _encode(kind, source, target, int(read_only), options, int(exact))
+    return _encode(kind, source, target, int(read_only), options, int(exact), subpath)
 
 
 def encode_file(target: str, size: int, mode: int, uid: int, gid: int) -> str:
@@ -106,6 +120,7 @@ class TaskMounts:
         """Open the sources of non-propagating bind mounts. Call this after turning off mount propagation."""
         for mount in self._mounts:
             mount.open()
+            mount.narrow()
 
     def place(self, *, on_host: bool) -> None:
         make = make_on_host if on_host else make_in_image
@@ -122,15 +137,13 @@ class Mount:
     """One mount of a task.
 
     `kind` is "bind", "follow" for a bind mount that receives the host's later mounts, "device" for one of the
-    task's own devices, or a file system type. `options` are those of mount(8). `exact` forbids symbolic links
-    in the source.
+    task's own devices, or a file system type. `options` are those of mount(8). `rest` has the `exact` and
+    `subpath` of `encode_mount`.
     """
 
-    def __init__(
-        self, kind: str, source: str, target: str, read_only: int, options: str, *exact: int
-    ) -> None:
+    def __init__(self, kind: str, source: str, target: str, read_only: int, options: str, *rest: Any) -> None:
         self.target = target
-        self._is_exact = any(exact)
+        self._is_exact, self._subpath, *_ = *rest, "", ""  # a worker of 0.8.0 writes no subpath
         self._kind, self._source, self._options = kind, source, options
         self._attributes = _NODEV | (_RDONLY if read_only else 0)
         self._tree = -1
@@ -148,6 +161,26 @@ class Mount:
             self._tree = _file_system(self._kind, self._source, self._options)
         self._is_folder = os.path.isdir(f"/proc/self/fd/{self._tree}")
         _set_attributes(self._tree, self._attributes, _MS_SLAVE if self._kind == "follow" else _MS_PRIVATE)
+
+    def narrow(self) -> None:
+        """Replace the opened source by its subpath. Before Linux 6.15, cloning needs an attached tree."""
+        if not self._subpath:
+            return
+        try:
+            found = open_beneath(self._tree, self._subpath)
+        except OSError as error:
+            message = f"cannot mount subpath {self._subpath} of the volume at {self.target}"
+            raise OSError(
+                error.errno, f"{message}: {_SUBPATH_ERRORS.get(error.errno, error.strerror)}"
+            ) from None
+        whole, self._is_folder = self._tree, os.path.isdir(found)
+        _call(_SYS_MOVE_MOUNT, whole, b"", _AT_FDCWD, _STAGING, _MOVE_MOUNT_F_EMPTY_PATH)
+        try:
+            self._tree = _open_tree(found, "", _AT_EMPTY_PATH | _AT_RECURSIVE)
+        finally:
+            os.close(found)
+            os.close(whole)
+            check(libc.umount2(_STAGING, MNT_DETACH), "umount2")
 
     def open_device(self) -> None:
         """Open the source if it is a device. Call this in the task's root, before a mount can cover /dev."""
@@ -258,6 +291,21 @@ def open_read_only(path: str) -> int:
     tree = _open_tree(_AT_FDCWD, path)
     _set_attributes(tree, _RDONLY | _NOSUID | _NODEV, _MS_PRIVATE)
     return tree
+
+
+def open_beneath(folder: int, path: str) -> int:
+    """Return an O_PATH descriptor of a path in a directory. Raise OSError (EXDEV) if it leads out of that.
+
+    The kernel checks each step of the lookup, so a link that changes meanwhile cannot lead out either.
+    """
+    how = numbers(8, os.O_PATH | _O_CLOEXEC, 0, _RESOLVE_BENEATH | _RESOLVE_NO_MAGICLINKS)
+    attempts = _LOOKUP_ATTEMPTS
+    while True:
+        try:
+            return _call(_SYS_OPENAT2, folder, os.fsencode(path), how, len(how))
+        except BlockingIOError:  # a link has `..`, and something was renamed or mounted during the lookup
+            if not (attempts := attempts - 1):
+                raise
 
 
 def _open_with_links(path: str) -> int:

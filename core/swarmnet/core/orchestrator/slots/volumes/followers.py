@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.orchestrator.constraints import allowed, is_pinned
-from swarmnet.core.orchestrator.modes import is_job, is_single
-from swarmnet.core.orchestrator.mounts import local_volumes
+from swarmnet.core.orchestrator.modes import is_job, is_scaled_to_zero, is_single
+from swarmnet.core.orchestrator.mounts import local_volumes, subpath_volumes
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy
 from swarmnet.core.orchestrator.slots.volumes.names import depends_on_slot, name_on, slot_task, volumes_on
 from swarmnet.core.orchestrator.slots.volumes.outcomes import Blocked, Found, await_choice, list_nodes
@@ -23,8 +23,7 @@ def follow(pending: PendingTask) -> Found | Blocked | None:
     for source in local_volumes(pending.task.spec):
         if not isinstance(copies := _stateful_copies(pending, source), list):
             return copies
-        if copies:
-            needed.append(copies)
+        needed += [copies] if copies else []
     counts = Counter(copy.node.meta.id for copies in needed for copy in copies)
     common = [copy for copies in needed for copy in copies if counts[copy.node.meta.id] == len(needed)]
     if needed and not common:
@@ -47,11 +46,11 @@ def join_stack(pending: PendingTask) -> Found | None:
     return _join(pending, filter(is_stacks, own)) or _join(pending, filter(is_stacks, common))
 
 
-def join_for_reading(pending: PendingTask) -> Found | None:
-    """Return where a new single replica finds the volumes that it reads, unless it would share others."""
+def join_for_input(pending: PendingTask) -> Found | None:
+    """Return where a new single replica finds its subpaths, or else its input without sharing its output."""
     copies = pending.copies_of(pending.read) if is_single(pending.spec) and not pending.spec.stateful else []
     free = (copy for copy in copies if not any(pending.copies.on(pending.task, copy.node, written=True)))
-    return _join(pending, free)
+    return _join(pending, pending.copies_of(subpath_volumes(pending.task.spec))) or _join(pending, free)
 
 
 def other_writers(pending: PendingTask, source: str) -> Iterator[types.Service]:
@@ -103,7 +102,7 @@ def _copies_before_first_start(
     pending: PendingTask, owner: types.Service, source: str, copies: Sequence[Copy]
 ) -> list[Copy] | Found | Blocked:
     """Return where a stateful service's first slot, which has no copy of its own, will look for one."""
-    is_stopped = owner.spec.mode == types.SERVICE_MODE_REPLICATED and not owner.spec.replicas
+    is_stopped = is_scaled_to_zero(owner.spec) or source in subpath_volumes(owner.spec)  # a job may create it
     if is_stopped and (unused := [copy for copy in copies if not (copy.is_left_behind or copy.writers)]):
         return pending.allowed(unused)
     if not (is_stopped and source in pending.written):

@@ -65,7 +65,7 @@ def _find_volumes(pending: PendingTask) -> Found | Blocked | None:
     copies = pending.allowed(unused.unused_copies(pending))
     may_join = is_single(pending.spec) and not any(copy.users for copy in copies)
     joined = followers.join_stack(pending) if may_join else None
-    return joined or unused.find_best(pending, copies) or at_home or followers.join_for_reading(pending)
+    return joined or unused.find_best(pending, copies) or at_home or followers.join_for_input(pending)
 
 
 def _find_after_recovery(pending: PendingTask, home: types.Node) -> Found | Blocked:

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.constraints import allowed, is_pinned
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.mounts import is_local_volume
+from swarmnet.core.orchestrator.mounts import is_apart, is_local_volume
 from swarmnet.core.orchestrator.slots.nodes import is_lost
 from swarmnet.core.orchestrator.slots.volumes import names, outcomes
 from swarmnet.core.orchestrator.slots.volumes.copies import Copy, State
@@ -160,7 +160,8 @@ def _former_name(use: _Use) -> _Findings:
     service = use.pending.service
     for copy in (each for each in use.written if each.writers and not use.shares_already(each)):
         for slot, (other, *_) in copy.active_writers.items():
-            if is_renamed(service, other) and (copy is use.copy or is_alike(service, other)):
+            is_same = not is_apart(use.mount, other.spec) if copy is use.copy else is_alike(service, other)
+            if is_renamed(service, other) and is_same:
                 yield Blocked(
                     f"{slot} writes to {use.title} on node {copy.node.hostname}, and one of the two "
                     "services seems to be the other's former name. Deploy the stack with --prune, or remove "
@@ -206,7 +207,8 @@ def _second_writer(use: _Use) -> _Findings:
     """Wait for a container that is no task. Another service may share the volume on purpose."""
     if not (use.copy and use.written):
         return
-    others = [str(slot) for slot in use.copy.active_writers if slot.service != use.slot.service]
+    rivals = (slot for slot, e in use.copy.active_writers.items() if not is_apart(use.mount, e.service.spec))
+    others = [str(slot) for slot in rivals if slot.service != use.slot.service]
     if container := use.copy.container_beside(use.spec):
         others.insert(0, f"container {container}")
         yield Blocked(

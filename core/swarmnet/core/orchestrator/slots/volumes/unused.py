@@ -40,8 +40,7 @@ def find_best(pending: PendingTask, copies: list[Copy]) -> Found | Blocked | Non
 
     # Nothing records which of another program's copies it used last.
     if not pending.is_follower and (foreign := [copy for copy in best if copy.is_foreign]):
-        mounts = local_mounts(pending.task.spec)
-        others = [copy for mount in mounts for copy in pending.unmountable_copies(mount, None)]
+        others = [e for m in local_mounts(pending.task.spec) for e in pending.unmountable_copies(m, None)]
         others = pending.allowed(copy for copy in others if copy.is_foreign)
         if len({copy.node.meta.id for copy in foreign + others}) > 1:
             wait = await_choice(pending.slot, foreign + others)
