@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import socket
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -145,15 +146,28 @@ async def test_labels_are_refused_on_volumes_that_are_not_kept(bench: Bench, mou
     assert output.startswith("cannot set volume-label 'team': ")
 
 
-def test_nfs_server_name_is_resolved(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "socket.getaddrinfo", lambda host, _: [(0, 0, 0, "", ({"store": "192.0.2.1"}[host], 0))]
-    )
-    wanted = volume(type="nfs", device=":/data", o="addr=store,soft,vers=4.2")
-    file_system = launch_fields._volume_file_system(wanted)
+@pytest.mark.parametrize(
+    ("kind", "device", "given", "passed"),
+    [
+        ("nfs", ":/data", "addr=nas,soft,vers=4.2", "addr=192.0.2.1,soft,vers=4.2"),
+        ("nfs", ":/data", "addr=nas,proto=tcp6", "addr=2001:db8::1,proto=tcp6"),
+        ("nfs4", ":/data", "addr=six", "addr=2001:db8::1"),
+        ("nfs", ":/data", "addr=fe80::1%eth0", "addr=fe80::1%eth0"),
+        ("cifs", "//nas/share/below", "guest", "guest,addr=192.0.2.1"),
+        ("smb3", r"\\nas\share", "", "addr=192.0.2.1"),
+        ("cifs", "//unknown/share", "addr=nas", "addr=192.0.2.1"),
+        ("cifs", "//unknown/share", "ip=nas", "ip=192.0.2.1"),
+        ("tmpfs", "//unknown", "size=1m", "size=1m"),
+    ],
+)
+def test_server_name_is_resolved(
+    monkeypatch: pytest.MonkeyPatch, kind: str, device: str, given: str, passed: str
+) -> None:
+    both = [(socket.AF_INET6, 0, 0, "", ("2001:db8::1", 0)), (socket.AF_INET, 0, 0, "", ("192.0.2.1", 0))]
+    monkeypatch.setattr("socket.getaddrinfo", lambda host, _: {"nas": both, "six": both[:1]}[host])
+    file_system = launch_fields._volume_file_system(volume(type=kind, device=device, o=given))
     assert file_system is not None
-    encoded = launch_fields._encode_volume(file_system, wanted, AT)
-    assert "addr=192.0.2.1,soft,vers=4.2" in encoded
+    assert ",".join(launch_fields._resolve_options(file_system)) == passed
 
 
 def test_invalid_server_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
