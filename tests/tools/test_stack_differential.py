@@ -29,7 +29,8 @@ COUNT: Final = int(os.environ.get("STACKS", "40"))
 FIRST: Final = int(os.environ.get("SEED") or 0)
 REFUSED: Final = {
     "docker drops the input": r"unsupported tag|unknown volume mode|must be NAME=ADDRESS|published on an IP"
-    r"|unsupported keys: \S+(colour|one.driver_opts|tmpfs.mode)$",
+    r"|unsupported keys: \S+(colour|one.driver_opts)$",
+    "an interface has no driver options": r"unsupported keys: services\S+\.driver_opts$",
     "docker sends port 0": r"ports\S+ has no target",
     "docker misreads ~user": r"cannot expand ~USER",
     "docker truncates a fraction, or reads 1/2": r"(retries must be a whole|cpus must be a) number$",

@@ -209,6 +209,45 @@ def test_file_is_refused_with_the_cause(texts: list[str], message: str) -> None:
         load(*texts)
 
 
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [
+        (web("profiles: [debug]"), "docker compose config"),
+        (web("extends: {service: base}"), "docker compose config"),
+        (web("env_file: [{path: a.env, required: false}]"), "docker compose config"),
+        (web("user: '${A:+x}'"), "docker compose config"),
+        (web("user: '${A-${B:-x}}'"), "docker compose config"),
+        (web("") + "include: [other.yml]", "docker compose config"),
+        (web("mem_limit: 1g"), "deploy.resources"),
+        (web("pull_policy: always"), "Only Docker Compose"),
+        (web("ports: [{target: 80, name: web}]"), "Only Docker Compose"),
+        (web("networks: {default: {driver_opts: {a: b}}}"), "no driver options"),
+        (web("") + "secrets: {s: {driver: vault}}", "no secret drivers"),
+        (web("prots: [80]"), "spelling"),
+    ],
+)
+def test_only_an_unknown_key_is_called_a_misspelling(text: str, hint: str) -> None:
+    with pytest.raises(InvalidArgument) as refused:
+        load(text)
+    assert hint in refused.value.hint
+    assert ("spelling" in refused.value.hint) == (hint == "spelling")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "type: bind, source: /a, bind: {create_host_path: true}",
+        "type: bind, source: /a, bind: {selinux: z}",
+        "type: bind, source: /a, bind: {recursive: enabled}",
+        "type: volume, source: a, volume: {labels: {a: b}}",
+        "type: tmpfs, tmpfs: {mode: 1023}",
+    ],
+)
+def test_mount_option_that_docker_drops_causes_a_warning(options: str) -> None:
+    (warning,) = load(web(f"volumes: [{{target: /b, {options}}}]")).warnings
+    assert warning.endswith("has no effect in a stack")
+
+
 @pytest.mark.parametrize("value", ["s3cret$", "'s3cret", "!s3cret x", "*s3cret"])
 def test_error_omits_the_value(value: str) -> None:
     with pytest.raises(InvalidArgument) as refused:

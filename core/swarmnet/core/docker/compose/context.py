@@ -15,6 +15,9 @@ MAX_DEPTH: Final = 64
 MAX_KEY_CHARACTERS: Final = 1024
 MAX_VALUES: Final = 100_000
 MAX_CHARACTERS: Final = 8 * 1024 * 1024
+COMPOSE_CONFIG_HINT: Final = (
+    "Only Docker Compose resolves that. Deploy the output of `docker compose config`."
+)
 SPLIT_HINT: Final = "Split it into several stacks."
 
 

@@ -19,19 +19,25 @@ _FLAGS: Final = dict.fromkeys(("true", "yes", "y", "on"), True) | dict.fromkeys(
     ("false", "no", "n", "off"), False
 )
 _MAX_RATIO: Final = 1e9
+_SPELLING_HINT: Final = "Check the spelling and the indentation. Prefix keys of your own with `x-`."
 _MEANINGFUL_EXTENSIONS: Final = ("x-swarmnet", "x-cluster-spec")
 """Prefixes of the `x-` keys that look like options, which therefore must not be skipped silently."""
 
 
-def record(parsers: Mapping[str, Parser], required: tuple[str, ...] = ()) -> Parser:
-    """Return a parser for a map with fixed keys. It omits null values and `x-` extensions."""
+def record(
+    parsers: Mapping[str, Parser], required: tuple[str, ...] = (), refused: Mapping[str, str] | None = None
+) -> Parser:
+    """Return a parser for a map with fixed keys. It omits null values and `x-` extensions.
+
+    `refused` has a hint for each unsupported key that is no misspelling.
+    """
 
     def parse(value: Any, at: Location) -> dict[str, Any]:
         given = mapping(value, at)
-        if unknown := [str(at / key) for key in given if key not in parsers and not key.startswith("x-")]:
+        if unknown := [key for key in given if key not in parsers and not key.startswith("x-")][:10]:
+            hints = dict.fromkeys((refused or {}).get(key, _SPELLING_HINT) for key in unknown)
             raise InvalidArgument(
-                f"unsupported keys: {', '.join(unknown[:10])}",
-                hint="Check the spelling and the indentation. Prefix keys of your own with `x-`.",
+                f"unsupported keys: {', '.join(str(at / key) for key in unknown)}", hint=" ".join(hints)
             )
         if missing := [key for key in required if given.get(key) is None]:
             raise InvalidArgument(f"{at} has no {missing[0]}", hint=f"Set `{missing[0]}`.")
