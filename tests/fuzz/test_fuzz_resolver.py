@@ -8,7 +8,7 @@ from tests.fuzz.changes import damaged
 from tests.fuzz.rounds import rounds
 from tests.unit.worker.network.dns.samples import ForwardQuery, answer, web_zone
 
-from swarmnet.core.network.dns.messages import SERVFAIL, Query, alias_response, with_name
+from swarmnet.core.network.dns.messages import SERVFAIL, Query, addresses_in, alias_response, with_name
 from swarmnet.core.network.dns.names import View
 
 VIEW = View("web-1", (), (web_zone(),))
@@ -43,4 +43,5 @@ def test_any_upstream_records_give_a_valid_alias_response() -> None:
     raw = response.to_wire(want_shuffle=False)
     for rng in rounds():
         received = raw[: target.end] + damaged(raw[target.end :], rng)
-        assert dns.message.from_wire(b"id" + alias_response(query, target, received)).answer
+        answer = dns.message.from_wire(b"id" + alias_response(query, target, received)).answer
+        assert bool(answer) == bool(addresses_in(target, received))

@@ -15,6 +15,7 @@ from ipaddress import IPv4Address, ip_address
 from pathlib import Path
 from typing import Any
 
+import dns.flags
 import dns.message
 import dns.query
 import dns.rcode
@@ -339,6 +340,29 @@ async def test_single_label_is_tried_in_the_search_domains(host: Host) -> None:
     host.first.reply(host.first.receive("db.a.test"), dns.rcode.NXDOMAIN)
     host.first.reply(host.first.receive("db.b.test"), "192.0.2.5")
     assert outcome_of(host.client.receive("db")[0]) == "192.0.2.5"
+
+
+async def test_search_passes_a_domain_only_if_it_has_no_address_of_either_family(host: Host) -> None:
+    await host.resolvers.serve({TASK: replace(view(), search=("a.test", "b.test", "c.test"))})
+    host.send("db", kind="AAAA")
+    empty = dns.rcode.NOERROR
+    steps = (("a", "AAAA", empty), ("a", "A", empty), ("b", "AAAA", empty), ("b", "A", "192.0.2.5"))
+    for domain, kind, outcome in steps:
+        while (asked := host.first.receive(f"db.{domain}.test"))[0].question[0].rdtype.name != kind:
+            pass  # a repeated query
+        response = respond(asked[0], outcome)
+        response.flags |= dns.flags.RA
+        host.first.socket.sendto(response.to_wire(), asked[1])
+    # With NXDOMAIN, musl would drop the IPv4 address too. With a CNAME, glibc would not search on.
+    response = host.client.receive("db")[0]
+    assert (response.rcode(), response.answer) == (empty, [])
+
+
+async def test_searched_name_has_the_canonical_name_of_its_addresses(host: Host) -> None:
+    await host.resolvers.serve({TASK: replace(view(), search=("a.test",))})
+    host.send("db")
+    host.first.reply(host.first.receive("db.a.test"), "192.0.2.5")
+    assert str(host.client.receive("db")[0].canonical_name()) == "real.test."
 
 
 async def test_queries_over_the_limit_wait_and_are_counted(

@@ -22,7 +22,9 @@ from swarmnet.core.network.dns.messages import (
     address_records,
     addresses_in,
     alias_response,
+    lacks_addresses,
     with_name,
+    with_other_family,
 )
 from swarmnet.core.network.dns.names import View, is_domain_name
 from swarmnet.worker.network.dns.chosen_servers import ChosenServers
@@ -149,17 +151,28 @@ class Forwarder:
         """Try a single label in each search domain, and then as it is.
 
         Tasks have `ndots:0` so that no search domain hides a service. With that option musl never searches.
+        A and AAAA queries end in the same domain, the first with an address of either family. Otherwise they
+        could name two hosts, or one could end in NXDOMAIN, which fails musl's whole lookup.
         """
         if not names:
             self._ask(query, view, partial(self._finish, query, reply))
             return
         target = with_name(query, names[0])
 
+        def done_with_other(other: Query, empty: bytes, response: bytes, _is_from_overlay: bool) -> None:
+            if lacks_addresses(other, response):
+                self._search(query, names[1:], view, reply)
+            else:
+                self._deliver(query, reply, empty)
+
         def done(response: bytes, is_from_overlay: bool) -> None:
             if response and response[3] & 15 != NOERROR:
                 self._search(query, names[1:], view, reply)
+                return
+            aliased = response and response[:2] + alias_response(query, target, response)
+            if lacks_addresses(target, response):
+                self._ask(other := with_other_family(target), view, partial(done_with_other, other, aliased))
             else:
-                aliased = response and response[:2] + alias_response(query, target, response)
                 self._finish(query, reply, aliased, is_from_overlay, target.name)
 
         self._ask(target, view, done)
