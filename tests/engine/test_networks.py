@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 from tests.e2e.labs import Swarm
 from tests.engine import engine as engines
+from tests.engine import odd_answers
 from tests.engine.engine import IMAGE, Engine
 from tests.support.waiting import eventually
 
@@ -118,6 +122,32 @@ def test_engine_follows_the_swarms_networks_and_keeps_its_own(host: Host) -> Non
     host.swarm.ask("network rm mine new")
     host.wait_for_networks("front", "back")
     host.docker("network rm mine")
+
+
+def test_task_resolves_odd_answers_like_a_container_on_dockers_own_network(host: Host) -> None:
+    lab, program = host.swarm.lab, Path(odd_answers.__file__)
+    address = lab.host(_HOST).address
+    options = " ".join([f"--dns {address}", *(f"--dns-search {each}" for each in odd_answers.SEARCH)])
+    client = ["/usr/bin/python3", "-c", program.read_text()]
+    libraries = " ".join(f"-v {each}:{each}:ro" for each in ("/usr", "/lib", "/lib64"))
+    host.swarm.ask(f"service create --name asker {options} host sleep infinity")
+    host.docker("network create own")
+    server = lab.popen(
+        _HOST, [sys.executable, str(program), "serve", address], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
+    try:
+        assert server.stdout.readline()
+        (task,) = host.swarm.running_tasks("asker")
+        ours = lab.run("m1", ["swarmnet", "exec", task["ID"], *client]).stdout
+        dockers = host.engine.docker(
+            *f"run --rm --network own {options} {libraries} {IMAGE}".split(), *client
+        )
+    finally:
+        server.communicate()  # it ends with its input
+    assert "after-empty AF_UNSPEC after-empty.second.test 192.0.2.1" in dockers
+    assert set(ours.splitlines()) == set(dockers.splitlines())
+    host.docker("network rm own")
+    host.swarm.ask("service rm asker")
 
 
 @pytest.mark.extended

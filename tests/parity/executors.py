@@ -71,6 +71,14 @@ class Side:
             return {"end": f"did not run: {end.message} {facts}"}
         return facts | {"end": f"{types.TaskState.Name(end.state)} {end.exit_code}"}
 
+    async def run(self, service: Service) -> Facts:
+        """Run a task that ends by itself, and return what it printed, or why it did not run."""
+        async with self.running(service) as task_id:
+            await until_notified(self._changes, lambda: has_ended(self._status(task_id)))
+            if (end := self._status(task_id)).state != types.TASK_STATE_COMPLETE:
+                return {"did not run": end.message}
+            return parse(await self._log(task_id))
+
     async def _examine_and_end(self, task_id: str, service: Service) -> Facts:
         facts = await self._exec(task_id, "exec", "probe", "exec")
         if service.has_check:

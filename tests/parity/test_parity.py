@@ -14,10 +14,12 @@ from typing import Final
 
 import pytest
 from tests.engine.engine import Engine, private_network, running
-from tests.parity import services
+from tests.parity import odd_mounts, services
 from tests.parity.differences import INTENDED, unexplained
 from tests.parity.executors import both
 from tests.support.timeouts import TIMEOUT_S
+
+from swarmnet.core.orchestrator.mounts import subpath_of
 
 COUNT: Final = int(os.environ.get("SERVICES", "20"))
 FIRST: Final = int(os.environ.get("SEED") or 0)
@@ -67,6 +69,22 @@ async def test_generated_services_differ_only_as_intended(
                 print(service, *differences, sep="\n", flush=True)
                 failed.append(seed)
     assert not failed
+
+
+async def test_odd_mounts_give_the_same_files(engine: Engine, tmp_path: Path, host_folder: Path) -> None:
+    has_subpaths = int(engine.docker("version", "--format={{.Server.Version}}").partition(".")[0]) >= 26
+    listed = odd_mounts.services(host_folder)
+    async with both(engine, tmp_path) as executors:
+        executors.provide_image(listed[0][1])
+        for starts, service in listed:
+            ours, dockers = await executors.process.run(service), await executors.docker.run(service)
+            assert ("ready" in ours) == starts, (service.spec.mounts, ours)
+            if not has_subpaths and any(map(subpath_of, service.spec.mounts)):
+                assert "upgrade it to Docker 26" in dockers["did not run"]
+            elif starts:
+                assert ours == dockers, service.spec.mounts
+            else:
+                assert "did not run" in dockers, service.spec.mounts
 
 
 def test_manual_lists_the_intended_differences() -> None:
