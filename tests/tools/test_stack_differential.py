@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from difflib import unified_diff
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import pytest
 from tests.tools.client import Docker
@@ -30,7 +30,6 @@ FIRST: Final = int(os.environ.get("SEED") or 0)
 REFUSED: Final = {
     "docker drops the input": r"unsupported tag|unknown volume mode|must be NAME=ADDRESS|published on an IP"
     r"|unsupported keys: \S+(colour|one.driver_opts)$",
-    "an interface has no driver options": r"unsupported keys: services\S+\.driver_opts$",
     "docker sends port 0": r"ports\S+ has no target",
     "docker misreads ~user": r"cannot expand ~USER",
     "docker truncates a fraction, or reads 1/2": r"(retries must be a whole|cpus must be a) number$",
@@ -63,6 +62,25 @@ DIFFERENT: Final = {
     '["no-new-privileges:true"]': "docker ignores no-new-privileges",
 }
 """The values that swarmnet deploys as written, unlike docker."""
+_BIND: Final = "volumes: [{type: bind, source: /srv, target: /a, bind: {%s}}]"
+_VOLUME: Final = "volumes: [{type: volume, source: data, target: /a, volume: {%s}}]"
+ODD_KEYS: Final = {
+    _BIND % "create_host_path: true": ((20,), "same"),
+    _BIND % "create_host_path: false, selinux: z, recursive: enabled": ((20,), "same"),
+    _VOLUME % "labels: {a: b}": ((20,), "same"),
+    _VOLUME % "subpath: ./site/, nocopy: true": ((28, 5), "same"),
+    _VOLUME % "subpath: ../other": ((28, 5), "both refuse"),
+    "volumes: [{type: volume, target: /a, volume: {subpath: site}}]": ((20,), "same"),
+    "volumes: [{type: tmpfs, target: /a, tmpfs: {size: 1000000, mode: 1023}}]": ((20,), "same"),
+    "networks: {default: {driver_opts: {a: b}}}": ((28,), "both refuse"),
+    "profiles: [debug]": ((20,), "both refuse"),
+    "extends: {service: db}": ((20,), "both refuse"),
+    "mem_limit: 1g": ((20,), "both refuse"),
+    "env_file: [{path: a.env}]": ((20,), "both refuse"),
+    "user: '${WORD:+x}'": ((20,), "both refuse"),
+    "ports: [{target: 80, name: web}]": ((20,), "both refuse"),
+}
+"""Keys of a service, each with the oldest client that is compared and the outcome."""
 
 
 @pytest.fixture
@@ -101,8 +119,30 @@ async def test_generated_stacks_have_no_unexplained_difference(host: Host) -> No
     assert outcomes["same"] >= COUNT // 2
 
 
+async def test_odd_keys_have_the_expected_outcome(host: Host) -> None:
+    ours, theirs = await asyncio.to_thread(stack_swarm), await asyncio.to_thread(stack_swarm)
+    connect(host.manager(), ours)
+    empty, outcomes = ours.freeze()(), {}
+    async with serve(theirs, host.run_dir, shutil.which("docker") or "docker") as docker:
+        release = tuple(map(int, re.findall(r"\d+", (await docker.words("--version"))[2])[:2]))
+        expected = {key: outcome for key, (since, outcome) in ODD_KEYS.items() if release >= since}
+        version = "3.13" if release >= (28,) else "3.9"
+        for key in expected:
+            ours.restore(empty)
+            theirs.restore(empty)
+            text = f"version: '{version}'\nservices: {{web: {{image: host, {key}}}}}\nvolumes: {{data: {{}}}}"
+            outcome, evidence = await _compare(_Files([text.encode()]), host, docker, ours, theirs)
+            outcomes[key] = outcome.partition(":")[0] or evidence
+    assert outcomes == expected
+
+
+class _Files(NamedTuple):
+    files: list[bytes]
+    rare: str = ""
+
+
 async def _compare(
-    stack: Generator, host: Host, docker: Docker, ours: Store, theirs: Store
+    stack: Generator | _Files, host: Host, docker: Docker, ours: Store, theirs: Store
 ) -> tuple[str, str]:
     """Deploy with both tools. Return the outcome, which is empty if unexplained, and the evidence for it."""
     command, before = ["stack", "deploy", "--resolve-image=never", "st"], ours.state.index
