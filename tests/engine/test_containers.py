@@ -12,7 +12,7 @@ import pytest
 from tests.engine import registry
 from tests.engine.engine import IMAGE, Engine, private_network, running
 from tests.support.timeouts import TIMEOUT_S
-from tests.support.waiting import until_notified
+from tests.support.waiting import eventually, until_notified
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -129,6 +129,18 @@ async def test_task_starts_in_prepared_network_namespace(bench: Bench) -> None:
         "nameserver 127.0.0.11"
     ]
     assert output.splitlines()[-2:] == ["web.1", "y=z web"]
+
+
+async def test_task_that_outlives_the_oom_kill_of_a_child_completes(bench: Bench) -> None:
+    limited = types.ServiceSpec(limits=types.Resources(memory_bytes=32 << 20, swap_bytes=0))
+    eat = "busybox dd if=/dev/zero of=/dev/null bs=200M count=1"
+    bench.start("sh", "-c", f"trap 'exit 0' USR1; {eat}; sleep 600 & wait", service_spec=limited)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    has_oom_event = ("events", "--since=0", "--until=0s", f"--filter=container={NAME}", "--filter=event=oom")
+    await asyncio.to_thread(eventually, lambda: bench.engine.docker(*has_oom_event), "the child is killed")
+    bench.engine.docker("kill", "--signal=USR1", NAME)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.engine.docker("inspect", "--format={{.State.OOMKilled}}", NAME) == "true"
 
 
 async def test_resource_usage_of_task_is_reported(bench: Bench) -> None:
