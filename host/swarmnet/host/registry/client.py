@@ -58,7 +58,7 @@ class Repository:
 
     Methods raise ValueError if the registry refuses or sends wrong data, and its subclass Temporary if it
     stays unavailable. The error's cause is Denied if any server refused the credentials. Methods may be
-    called from several threads.
+    called from several threads, but not from an event loop.
     """
 
     def __init__(self, image: str, credentials: Mapping[str, str], patience: Patience) -> None:

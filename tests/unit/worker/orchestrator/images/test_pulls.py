@@ -118,9 +118,9 @@ async def test_private_registry_needs_its_ca_and_a_password(
             await store.prepare(image, "task", login)
         trust(address, tls, tmp_path, monkeypatch)
         with pytest.raises(ValueError, match="a service gets from --with-registry-auth"):
-            Repository(image, {}, _PULL).manifest("1")
+            await asyncio.to_thread(Repository(image, {}, _PULL).manifest, "1")
         with pytest.raises(ValueError, match="the credentials are wrong"):
-            Repository(image, {**LOGIN, "password": "wrong"}, _PULL).manifest("1")
+            await asyncio.to_thread(Repository(image, {**LOGIN, "password": "wrong"}, _PULL).manifest, "1")
         assert ((await store.prepare(image, "task", login)).root / "version").read_text() == "1"
 
 
@@ -202,7 +202,9 @@ async def test_download_and_its_name_in_the_store_are_synced(store, tmp_path, mo
     power = Power(tmp_path, monkeypatch)
     monkeypatch.setattr(pulling, "syncfs", power.sync_all)
     monkeypatch.setattr(pulling, "say", lambda _: None)
-    pulling.Download(Repository("app:1", {}, _PULL), tmp_path / "download/layout").run()
+    await asyncio.to_thread(
+        pulling.Download(Repository("app:1", {}, _PULL), tmp_path / "download/layout").run
+    )
     assert power.unsynced("download") == []
     await store.prepare("app:1", "task")
     (image,) = store.folder.glob("[!.]*")

@@ -204,7 +204,8 @@ def test_an_hour_of_restarts_makes_few_pulls() -> None:
 
 
 async def test_lookup_uses_head_and_finds_platforms(registry: Registry) -> None:
-    assert Repository(registry.image, {}, _PULL).platforms(registry.digest) == [oci.this_platform()]
+    platforms = await asyncio.to_thread(Repository(registry.image, {}, _PULL).platforms, registry.digest)
+    assert platforms == [oci.this_platform()]
     arm = registry.storage.image(architecture="arm64")
     attestation = arm | {"platform": {"os": "unknown", "architecture": "unknown"}}
     registry.digest = digest = registry.storage.index(arm, attestation)["digest"]
