@@ -6,6 +6,13 @@ from typing import Final
 
 DOCKER_HUB: Final = "docker.io"
 DOCKER_HUB_NAMES: Final = (DOCKER_HUB, "index.docker.io")
+MANIFEST_TYPES: Final = (
+    "application/vnd.oci.image.index.v1+json",
+    "application/vnd.oci.image.manifest.v1+json",
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+    "application/vnd.docker.distribution.manifest.v2+json",
+)
+"""The media types that a name can refer to."""
 
 
 def registry_of(image: str) -> str:

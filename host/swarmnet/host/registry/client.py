@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import BinaryIO, Final, TypeVar
 
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.core.orchestrator.registries import repository_and_reference
+from swarmnet.core.orchestrator.registries import MANIFEST_TYPES, repository_and_reference
 from swarmnet.host.registry import settings
 from swarmnet.host.registry.endpoint import Endpoint, chunks
 from swarmnet.host.registry.failures import Denied, Temporary
@@ -24,13 +24,7 @@ from swarmnet.host.system import disk
 
 T = TypeVar("T")
 
-_MANIFEST_TYPES: Final = (
-    "application/vnd.oci.image.index.v1+json",
-    "application/vnd.oci.image.manifest.v1+json",
-    "application/vnd.docker.distribution.manifest.list.v2+json",
-    "application/vnd.docker.distribution.manifest.v2+json",
-)
-_ACCEPT: Final = {"Accept": ", ".join(_MANIFEST_TYPES)}
+_ACCEPT: Final = {"Accept": ", ".join(MANIFEST_TYPES)}
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 _MAX_DOCUMENT_BYTES: Final = 4 << 20
 _MAX_PLATFORMS: Final = 64
