@@ -264,7 +264,7 @@ def test_image_name_is_one_visible_directory_or_invalid() -> None:
         assert image_names.matches_pattern(name, name)
         with outcomes.attempt(name):
             directory = image_names.folder_of(name)
-            assert image_names.name_of(directory) == name
+            assert image_names.is_shortened(directory) or image_names.name_of(directory) == name
             assert directory[0] != "."
             assert "/" not in directory
             assert len(directory.encode()) <= 255

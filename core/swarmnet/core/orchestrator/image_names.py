@@ -4,10 +4,12 @@ image                           directory
 nginx:latest                    nginx:latest, also found as nginx
 registry.example:5000/web:2     registry.example:5000%2Fweb:2
 nginx:1, pulled                 nginx:1@sha256:DIGEST
+too long for a file name        BEGINNING~HASH, or BEGINNING~HASH@sha256:DIGEST
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
@@ -21,11 +23,18 @@ _SLASH: Final = "%2F"
 """The escape for a slash in a directory name."""
 _LATEST: Final = ":latest"
 _DEFAULT_PREFIXES: Final = ("docker.io/", "library/")
-_NAME: Final = re.compile(r"[A-Za-z0-9][\w.\-]*(:\d+(?=/))?(/[A-Za-z0-9][\w.\-]*)*(:[\w.\-]+)?", re.ASCII)
+_NAME: Final = re.compile(
+    r"([A-Za-z0-9][\w.\-]*|\[[\da-fA-F:]+\](?=(:\d+)?/))(:\d+(?=/))?(/[A-Za-z0-9][\w.\-]*)*(:[\w.\-]+)?",
+    re.ASCII,
+)
 _MIN_ID_DIGITS: Final = 4
 """Fewer would let a name such as `db` select an unrelated image."""
-_MAX_LENGTH: Final = 200
-"""The length limit of an image's directory name, after escaping. File systems allow 255 bytes."""
+_MAX_LENGTH: Final = 255 + 1 + 255 + 1 + 128
+"""The length limit of a name: the longest registry, repository and tag, with their separators."""
+_MAX_FOLDER_BYTES: Final = 255
+_KEPT_CHARS: Final = 100
+"""How much of a name its shortened directory name shows."""
+_SHORTENED: Final = re.compile(r"[^@]+~[0-9a-f]{64}(@.*)?")
 
 
 def familiar(name: str) -> str:
@@ -37,13 +46,25 @@ def familiar(name: str) -> str:
 
 def folder_of(name: str) -> str:
     """Return the name of an image's directory in the store. Raise ValueError for an invalid image name."""
-    folder = name.replace("/", _SLASH)
-    if name == HOST or len(folder) > _MAX_LENGTH or not _NAME.fullmatch(name):
+    return _folder_of(name, "")
+
+
+def _folder_of(name: str, suffix: str) -> str:
+    if name == HOST or len(name) > _MAX_LENGTH or not _NAME.fullmatch(name):
         raise ValueError(f"invalid image name {name!r}")
-    return folder
+    folder = name.replace("/", _SLASH)
+    if len(folder + suffix) > _MAX_FOLDER_BYTES:
+        folder = f"{folder[:_KEPT_CHARS]}~{hashlib.sha256(name.encode()).hexdigest()}"
+    return folder + suffix
+
+
+def is_shortened(folder: str) -> bool:
+    """Report whether a directory's name is too short to tell its image's name."""
+    return bool(_SHORTENED.fullmatch(folder))
 
 
 def name_of(folder: str) -> str:
+    """Return the name of the image in a directory whose name is not shortened."""
     return folder.replace(_SLASH, "/")
 
 
@@ -63,7 +84,7 @@ def pinned(name: str, digest: str) -> str:
 
 def pulled_folder_of(name: str, digest: str) -> str:
     """Return the name of a pulled image's directory in the store. Raise ValueError for an invalid name."""
-    return f"{folder_of(untagged(name.partition('@')[0]))}@{digest}"
+    return _folder_of(untagged(name.partition("@")[0]), f"@{digest}")
 
 
 def refers_to(ref: str, stored: str) -> bool:

@@ -13,12 +13,13 @@ from typing import Final
 from swarmnet.api.v1.types_pb2 import RegistryAuth
 from swarmnet.core.compat import wording
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.orchestrator.image_names import pulled_folder_of
+from swarmnet.core.orchestrator.image_names import pinned, pulled_folder_of
 from swarmnet.core.orchestrator.registries import registry_of
 from swarmnet.host.registry import jobs, settings
 from swarmnet.host.system import disk
 from swarmnet.host.system.files import make_folder, sync_folder
 from swarmnet.worker.orchestrator.images.leftovers import BLOBS, temporary_folder
+from swarmnet.worker.orchestrator.images.stored_names import record_name
 from swarmnet.worker.orchestrator.single_flight import SingleFlight
 from swarmnet.worker.system.threads import Threads, run_to_end
 
@@ -104,6 +105,7 @@ class Pulls:
                 command = ["swarmnet.worker.orchestrator.images.pulling", str(layout)]
                 digest = await jobs.run(command, name, RegistryAuth.FromString(auth), report)
                 target = self._store / pulled_folder_of(name, digest)
+                await self._threads.run(record_name, layout, target, pinned(name, digest))
                 await run_to_end(self._threads.run(_install, layout, target))
             except FailedPrecondition as error:
                 self._backoff.record(name, auth, now(), error)
