@@ -2,6 +2,7 @@
 
 A shape is a type, a tuple of alternatives, a list with the shape of every item, or a map of fields. A field
 whose name ends in `?` may be missing or empty. Other fields are ignored.
+As in Go, a field's name may be in any case.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ class Kind(NamedTuple):
         return self.check(document)
 
     def check(self, document: Any) -> Any:
-        """Return `document`. Raise ValueError with a bad field's path, but not its value."""
+        """Return `document`, to which the fields' usual spellings are added.
+
+        Raise ValueError with a bad field's path, but not its value.
+        """
         self._check(document, self.shape, "")
         return document
 
@@ -44,8 +48,14 @@ class Kind(NamedTuple):
                 self._check(each, shape[0], f"{path}[{number}]")
         elif isinstance(shape, dict):
             for field, inner in shape.items():
-                if value.get(name := field.removesuffix("?")) or name == field:
+                _respell(value, name := field.removesuffix("?"))
+                if value.get(name) or name == field:
                     self._check(value.get(name), inner, f"{path}.{name}")
+
+
+def _respell(fields: dict[str, Any], name: str) -> None:
+    if name not in fields and (others := [each for each in fields if each.lower() == name.lower()]):
+        fields[name] = fields[others[-1]]
 
 
 def _type_of(shape: object) -> type:
