@@ -40,10 +40,11 @@ class Service:
     """The image's configuration."""
     spec: types.ServiceSpec = field(default_factory=types.ServiceSpec)
     has_check: bool = False
+    pulled_image: str = ""
 
     @property
     def image(self) -> str:
-        return f"compared:{self.seed}"
+        return self.pulled_image or f"compared:{self.seed}"
 
     def __str__(self) -> str:
         return f"seed {self.seed}\nimage{', bare' * self.is_bare}: {self.settings}\n{self.spec}"

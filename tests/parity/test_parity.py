@@ -8,15 +8,19 @@ from __future__ import annotations
 import os
 import re
 import resource
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import pytest
-from tests.engine.engine import Engine, private_network, running
+from tests.engine.engine import Engine, Start, private_network, running
 from tests.parity import odd_mounts, services
 from tests.parity.differences import INTENDED, unexplained
 from tests.parity.executors import both
+from tests.parity.facts import parse
+from tests.parity.odd_images import ODD_IMAGES
+from tests.support.registries import Storage, serving
 from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.orchestrator.mounts import subpath_of
@@ -36,16 +40,21 @@ exec "$@"
 
 
 @pytest.fixture(scope="module")
-def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+def network() -> Iterator[Start]:
+    with private_network() as popen:
+        yield popen
+
+
+@pytest.fixture(scope="module")
+def engine(tmp_path_factory: pytest.TempPathFactory, network: Start) -> Iterator[Engine]:
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # as the engine does for itself
-    with private_network() as popen:
 
-        def start(argv, **options):
-            return popen(["sh", "-c", _BELOW_ROOT_CGROUP, "sh", *argv, *_WITHOUT_NETWORKS], **options)
+    def start(argv, **options):
+        return network(["sh", "-c", _BELOW_ROOT_CGROUP, "sh", *argv, *_WITHOUT_NETWORKS], **options)
 
-        with running(tmp_path_factory.mktemp("engine"), start) as engine:
-            yield engine
+    with running(tmp_path_factory.mktemp("engine"), start) as engine:
+        yield engine
 
 
 @pytest.fixture
@@ -85,6 +94,30 @@ async def test_odd_mounts_give_the_same_files(engine: Engine, tmp_path: Path, ho
                 assert ours == dockers, service.spec.mounts
             else:
                 assert "did not run" in dockers, service.spec.mounts
+
+
+@pytest.fixture
+def registry(network: Start, tmp_path: Path) -> Iterator[str]:
+    """Serve the odd images at one loopback address, both here and in the engine's network namespace."""
+    here, there = tmp_path / "registry", tmp_path / "engines-registry"
+    for name, add in ODD_IMAGES.items():
+        repository, tag = name.split(":")
+        (storage := Storage(here, repository)).tag(tag, add(storage))
+    shutil.copytree(here, there)
+    with serving(here) as address, serving(there, address, network):
+        yield address
+
+
+@pytest.mark.timeout(TIMEOUT_S + 30 * len(ODD_IMAGES))
+async def test_odd_images_run_as_in_docker(engine: Engine, registry: str, tmp_path: Path) -> None:
+    ours, dockers = {}, {}
+    async with both(engine, tmp_path) as executors:
+        for seed, name in enumerate(ODD_IMAGES):
+            service = services.Service(seed, is_bare=True, ending="exit 0", pulled_image=f"{registry}/{name}")
+            ours[name] = await executors.process.run(service)
+            dockers[name] = parse(engine.docker("run", "--rm", "--network=none", service.image).splitlines())
+    assert all(dockers.values())
+    assert ours == dockers
 
 
 def test_manual_lists_the_intended_differences() -> None:

@@ -41,27 +41,27 @@ class Storage:
     ) -> Descriptor:
         """Add an image of uncompressed layers, and return its entry for an index."""
         platform = {"os": "linux", "architecture": architecture or this_architecture()}
-        described = [self._blob("layer.v1.tar", each) for each in layers]
+        described = [self.blob("layer.v1.tar", each) for each in layers]
         rootfs = {"type": "layers", "diff_ids": [each["digest"] for each in described]}
         raw = json.dumps({**platform, "config": config or {}, "rootfs": rootfs}).encode()
-        manifest = self._manifest(
-            "manifest.v1+json", config=self._blob("config.v1+json", raw), layers=described
+        manifest = self.manifest(
+            "manifest.v1+json", config=self.blob("config.v1+json", raw), layers=described
         )
         return {**manifest, "platform": platform}
 
     def index(self, *images: Descriptor) -> Descriptor:
-        return self._manifest("index.v1+json", manifests=images)
+        return self.manifest("index.v1+json", manifests=images)
 
     def tag(self, name: str, target: Descriptor) -> str:
         """Point a tag at an image or index, and return its digest."""
         _write(self._repository / f"_manifests/tags/{name}/current/link", target["digest"].encode())
         return str(target["digest"])
 
-    def _manifest(self, kind: str, **fields: object) -> Descriptor:
+    def manifest(self, kind: str, **fields: object) -> Descriptor:
         content = {"schemaVersion": 2, "mediaType": f"application/vnd.oci.image.{kind}", **fields}
-        return self._blob(kind, json.dumps(content).encode(), "_manifests/revisions")
+        return self.blob(kind, json.dumps(content).encode(), "_manifests/revisions")
 
-    def _blob(self, kind: str, content: bytes, links: str = "_layers") -> Descriptor:
+    def blob(self, kind: str, content: bytes, links: str = "_layers") -> Descriptor:
         digest = digest_of(content)
         _write(self.path(digest), content)
         _write(self._repository / links / digest.replace(":", "/") / "link", digest.encode())

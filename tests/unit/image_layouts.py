@@ -37,6 +37,12 @@ def pipe(name: str, mode: int = 0o666) -> tuple[tarfile.TarInfo, bytes]:
     return info, b""
 
 
+def device(name: str, major: int, minor: int) -> tuple[tarfile.TarInfo, bytes]:
+    info = tarfile.TarInfo(name)
+    info.type, info.devmajor, info.devminor = tarfile.CHRTYPE, major, minor
+    return info, b""
+
+
 def packed(entries: Layer) -> bytes:
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:

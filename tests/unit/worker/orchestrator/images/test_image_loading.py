@@ -324,6 +324,72 @@ async def test_multi_platform_archive_of_another_machine_is_loaded(
     assert (await load(service, packed([*foreign, *own]), name="nginx")).error == ""
 
 
+def cross_built_archive(*, saved: str, complete: bool = True) -> bytes:
+    """Return what `docker save` writes with the containerd store, for the variant `saved` of an image whose
+    configurations each name the other variant's architecture. It has a signature too.
+    """
+    entries: Layer = []
+    architectures = {"own": this_architecture(), "foreign": "s390x"}
+
+    def blob(content: object) -> dict[str, str]:
+        raw = content if isinstance(content, bytes) else json.dumps(content).encode()
+        entries.append(file(f"blobs/{digest_of(raw).replace(':', '/')}", raw))
+        return {"digest": digest_of(raw)}
+
+    variants = []
+    for name, other in (("foreign", "own"), ("own", "foreign")):
+        before = len(entries)
+        config, layer = blob({"architecture": architectures[other]}), blob(packed([file(name)]))
+        manifest = blob({"config": config, "layers": [layer | {"mediaType": "tar"}]})
+        variants.append(manifest | {"platform": {"os": "linux", "architecture": architectures[name]}})
+        if name == saved:
+            config_name, layer_name, _ = (info.name for info, _ in entries[before:])
+            listed = [{"Config": config_name, "RepoTags": ["web"], "Layers": [layer_name]}]
+            entries.append(file("manifest.json", json.dumps(listed).encode()))
+        elif not complete:
+            del entries[before:]
+    image = blob({"manifests": variants}) | {"annotations": {"io.containerd.image.name": "web"}}
+    signature = blob({}) | {"artifactType": "application/vnd.dev.sigstore.bundle.v0.3+json"}
+    return packed([*entries, file("index.json", json.dumps({"manifests": [signature, image]}).encode())])
+
+
+@pytest.mark.parametrize(
+    ("saved", "complete"), [("own", True), ("own", False), ("foreign", True), ("", True)]
+)
+async def test_cross_built_image_is_chosen_by_its_index(
+    service: ImageService, store: ImageStore, saved: str, *, complete: bool
+) -> None:
+    loaded = await load(service, cross_built_archive(saved=saved, complete=complete))
+    assert (loaded.error, list(loaded.names)) == ("", ["web"])
+    assert [each.name for each in (await store.prepare("web", "task")).root.iterdir()] == ["own"]
+
+
+async def test_archive_with_only_a_foreign_variant_is_refused(service: ImageService) -> None:
+    loaded = await load(service, cross_built_archive(saved="foreign", complete=False))
+    assert "the image is for linux/s390x, but this host is" in loaded.error
+
+
+async def test_longest_names_are_loaded_replaced_and_removed(
+    service: ImageService, store: ImageStore
+) -> None:
+    one, two = (f"registry.example:5000/{'long/' * 50}names:{'t' * 127}{end}" for end in "12")
+    await load(service, docker_archive(one, two))
+    await load(service, docker_archive(two, layer=[file("new")]))
+    assert store.names() == (HOST, one, two)
+    assert store.remove(one) == [one]
+    assert ((await store.prepare(two, "task")).root / "new").exists()
+
+
+async def test_fields_of_an_archive_may_be_in_lower_case(service: ImageService) -> None:
+    listed = [{"config": "c.json", "repoTags": ["web"], "layers": ["l"]}]
+    entries = [
+        file("c.json", b"{}"),
+        file("l", packed(FILES)),
+        file("manifest.json", json.dumps(listed).encode()),
+    ]
+    assert list((await load(service, packed(entries))).names) == ["web"]
+
+
 async def test_loaded_image_survives_a_power_failure(store, tmp_path, monkeypatch, capsys):
     power, attempt = Power(tmp_path, monkeypatch), store.folder / ".attempt"
     monkeypatch.setattr(importing, "syncfs", power.sync_all)

@@ -13,7 +13,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from tests.unit.image_layouts import Layer, file, folder, link, packed, pipe
+from tests.unit.image_layouts import Layer, device, file, folder, link, packed, pipe
 
 from swarmnet.worker.orchestrator.images.confinement import confined_to
 from swarmnet.worker.orchestrator.images.layers import Tree, decompressed
@@ -101,6 +101,19 @@ def test_pipes_are_kept_and_devices_dropped(root: Path) -> None:
     found = (root / "same").lstat()
     assert (found.st_mode, found.st_nlink) == (stat.S_IFIFO | 0o620, 2)
     assert (found.st_uid, found.st_gid, found.st_mtime) == (7, 8, 1_000_000_000)
+
+
+def test_device_deletes_a_lower_file_and_may_have_hard_links(root: Path) -> None:
+    upper = [device("a", 0, 0), device("null", 1, 3), link("b", "null", tarfile.LNKTYPE)]
+    assert apply(root, [file("a"), file("b"), file("c")], upper) == ["c"]
+    with pytest.raises(FileNotFoundError):
+        apply(root, [link("d", "missing", tarfile.LNKTYPE)])
+
+
+def test_implied_directory_replaces_only_a_lower_layers_file(root: Path) -> None:
+    assert apply(root, [file("a"), file("b")], [file("a/deep/new"), file("b/.wh.old")]) == ["a/deep/new", "b"]
+    with pytest.raises(FileExistsError):
+        apply(root, [file("c"), file("c/new")])
 
 
 def test_long_chain_of_links_is_refused(root: Path) -> None:

@@ -40,6 +40,8 @@ ARCHIVES = {
 }
 LAYERS = {
     "bad checksum": header() + b"b" + header()[1:],
+    "unexpected end of data": packed([file("a", b"data")])[:515],
+    "end of data": packed([file(".wh.a", b"data")])[:515],
     "truncated header": header() + header()[:300],
     "invalid owner or time": header(mtime="nan"),
     "NUL character": header(path="a\0b"),
@@ -62,8 +64,8 @@ def test_malformed_layer_is_refused(tmp_path: Path, cause: str) -> None:
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("padding", [511, 600])
-def test_layer_needs_no_end_marker(tmp_path: Path, padding: int) -> None:
+@pytest.mark.parametrize("padding", [0, 100, 510, 511, 600])
+def test_layer_needs_no_padding_or_end_marker(tmp_path: Path, padding: int) -> None:
     Tree(tmp_path).apply(io.BytesIO(packed([file("a")])[: 513 + padding]))
     assert (tmp_path / "a").read_bytes() == b"x"
 
@@ -94,6 +96,12 @@ async def test_malformed_setting_is_named(tmp_path: Path, config: object, cause:
         await prepared(tmp_path, config)
 
 
+async def test_settings_may_be_in_any_case(tmp_path: Path) -> None:
+    settings = {"user": "7", "ENV": ["PATH=/bin", "BARE", ""], "HealthCheck": {"test": ["CMD", "true"]}}
+    image = await prepared(tmp_path, settings)
+    assert (image.user, image.variables, image.health.test) == (User(7), ("PATH=/bin",), ["CMD", "true"])
+
+
 async def test_command_as_a_string_is_one_argument(tmp_path: Path) -> None:
     assert (await prepared(tmp_path, {"Cmd": "run"})).command == ("run",)
 
@@ -115,6 +123,12 @@ def with_users(root: Path, passwd: str, group: str = "") -> Path:
 
 def test_image_cannot_turn_a_numeric_user_into_root(tmp_path: Path) -> None:
     assert user_in(with_users(tmp_path, "1000:x:0:0::/:", "1000:x:0:"), "1000:1000") == User(1000, 1000)
+
+
+@pytest.mark.parametrize("name", ["app", "7", "007"])
+def test_comments_and_white_space_in_tables_are_ignored(tmp_path: Path, name: str) -> None:
+    with_users(tmp_path, "#old:x:7:1\n  app:x:7:8::/home:sh\r\n", "#old:x:5:app\ndos:x:9:other,app\r\n")
+    assert user_in(tmp_path, name) == User(7, 8, (9,), "/home")
 
 
 def test_passwd_row_may_end_after_the_id(tmp_path: Path) -> None:

@@ -88,6 +88,34 @@ async def test_tasks_share_one_pull_of_this_hosts_variant(
 
 
 @pytest.mark.usefixtures("mirror")
+async def test_configuration_decides_the_platform_only_if_no_index_does(
+    app: Storage, store: ImageStore
+) -> None:
+    cross_built = app.image(LAYER, architecture="s390x")
+    unstated = {name: value for name, value in cross_built.items() if name != "platform"}
+    app.tag("listed", app.index(cross_built | {"platform": app.image()["platform"]}))
+    assert ((await store.prepare("app:listed", "task")).root / "version").read_text() == "1"
+    for tag, target in (("alone", cross_built), ("unstated", app.index(unstated))):
+        app.tag(tag, target)
+        with pytest.raises(FailedPrecondition, match="the image is for linux/s390x"):
+            await store.prepare(f"app:{tag}", "task")
+
+
+@pytest.mark.usefixtures("mirror")
+async def test_longest_name_is_pulled_listed_and_pruned(store: ImageStore, tmp_path: Path) -> None:
+    repository, tag = "long/" * 50 + "names", "t" * 128
+    storage = Storage(tmp_path, repository)
+    name = f"{repository}:{tag}@{storage.tag(tag, storage.image(LAYER))}"
+    assert ((await store.prepare(name, "task")).root / "version").read_text() == "1"
+    restarted = ImageStore(store.folder, tmp_path / "unpacked")
+    assert [each.name for each in restarted.stored()] == [name]
+    restarted.keep([name])
+    assert (await restarted.prune())[0] == []
+    restarted.keep([])
+    assert (await restarted.prune())[0] == [name]
+
+
+@pytest.mark.usefixtures("mirror")
 async def test_corrupt_layer_leaves_nothing_in_the_store(app: Storage, store: ImageStore) -> None:
     app.path(digest_of(LAYER)).write_bytes(packed([file("version", b"2")]))
     with pytest.raises(FailedPrecondition, match=r"cannot pull image app:1: .* does not match its digest"):
