@@ -29,14 +29,32 @@ class _ResolvedLoop(asyncio.SelectorEventLoop):
     async def getaddrinfo(self, *_: Any, **__: Any) -> Any:
         return self._found
 
+    async def connect(self, host: str, port: int, timeout_s: float) -> socket.socket:
+        """Return a socket to the first address that answers, or raise the error of the preferred address."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                transport, _ = await self.create_connection(
+                    asyncio.Protocol, host, port, happy_eyeballs_delay=_HEAD_START_S, all_errors=True
+                )
+        except TimeoutError:
+            raise TimeoutError("timed out") from None
+        except ExceptionGroup as failures:
+            first = failures.exceptions[0]
+            if isinstance(first, OSError) and first.errno:  # asyncio's text omits the reason
+                raise OSError(first.errno, os.strerror(first.errno)) from None
+            raise first from None
+        with closing(transport):
+            opened: socket.socket = transport.get_extra_info("socket").dup()
+            return opened
+
 
 class _Connection(HTTPConnection):
     def _new_conn(self) -> socket.socket:
         assert isinstance(self.timeout, float | int), "every request has a timeout"
         try:
             found = socket.getaddrinfo(self._dns_host, self.port, socket.AF_UNSPEC, socket.SOCK_STREAM)
-            connecting = _connect(self.host, self.port, self.timeout)
-            opened = asyncio.run(connecting, loop_factory=lambda: _ResolvedLoop(found))
+            loop = _ResolvedLoop(found)
+            opened = asyncio.run(loop.connect(self.host, self.port, self.timeout), loop_factory=lambda: loop)
         except (OSError, UnicodeError) as error:  # UnicodeError: not a valid host name
             raise NewConnectionError(self, str(error)) from error
         opened.settimeout(self.timeout)
@@ -49,22 +67,3 @@ class _TlsConnection(_Connection, HTTPSConnection):
 
 CONNECTIONS: Final = {"http": _Connection, "https": _TlsConnection}
 """The class for the connections of a pool, by its scheme."""
-
-
-async def _connect(host: str, port: int, timeout_s: float) -> socket.socket:
-    """Return a socket to the first address that answers, or raise the error of the preferred address."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            transport, _ = await asyncio.get_running_loop().create_connection(
-                asyncio.Protocol, host, port, happy_eyeballs_delay=_HEAD_START_S, all_errors=True
-            )
-    except TimeoutError:
-        raise TimeoutError("timed out") from None
-    except ExceptionGroup as failures:
-        first = failures.exceptions[0]
-        if isinstance(first, OSError) and first.errno:  # asyncio's text omits the reason
-            raise OSError(first.errno, os.strerror(first.errno)) from None
-        raise first from None
-    with closing(transport):
-        opened: socket.socket = transport.get_extra_info("socket").dup()
-        return opened

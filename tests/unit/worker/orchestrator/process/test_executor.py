@@ -232,7 +232,13 @@ async def test_a_read_only_image_sees_nothing_of_the_host(bench: Bench, mini: Pa
 
 @pytest.mark.parametrize(
     ("user", "env", "home"),
-    [("", (), "/root"), ("7", (), "/"), ("web", (), "/srv"), ("", ("HOME=/x",), "/x")],
+    [
+        ("", (), "/root"),
+        ("7", (), "/"),
+        ("web", (), "/srv"),
+        ("", ("HOME=/x",), "/x"),
+        ("web", ("HOME=",), "/srv"),
+    ],
 )
 async def test_home_comes_from_passwd_unless_overridden(
     bench: Bench, mini: Path, user: str, env: tuple[str, ...], home: str
