@@ -833,7 +833,10 @@ class ControlServicer:
 
     def ServiceLogs(self, request, context):
         """Streams the task logs that the nodes still have, each up to the end that it had when its node was first
-        asked. With `follow`, continues with new output.
+        asked. With `follow`, continues with new output. Output that is missing is reported in `gaps`.
+
+        Without `follow`, fails with FAILED_PRECONDITION and the cause INCOMPLETE_LOGS after the last piece if a gap
+        is NO_ANSWER or UNREADABLE, or if all tasks are RETIRED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -231,7 +231,10 @@ class ControlStub:
     """
     ServiceLogs: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsPiece]
     """Streams the task logs that the nodes still have, each up to the end that it had when its node was first
-    asked. With `follow`, continues with new output.
+    asked. With `follow`, continues with new output. Output that is missing is reported in `gaps`.
+
+    Without `follow`, fails with FAILED_PRECONDITION and the cause INCOMPLETE_LOGS after the last piece if a gap
+    is NO_ANSWER or UNREADABLE, or if all tasks are RETIRED.
     """
     ScaleService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ScaleServiceRequest, _control_pb2.ServiceView]
     """Changes only a service's replica count. Fails with INVALID_ARGUMENT for a global service."""
@@ -552,7 +555,10 @@ class ControlAsyncStub(ControlStub):
     """
     ServiceLogs: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsPiece]  # type: ignore[assignment]
     """Streams the task logs that the nodes still have, each up to the end that it had when its node was first
-    asked. With `follow`, continues with new output.
+    asked. With `follow`, continues with new output. Output that is missing is reported in `gaps`.
+
+    Without `follow`, fails with FAILED_PRECONDITION and the cause INCOMPLETE_LOGS after the last piece if a gap
+    is NO_ANSWER or UNREADABLE, or if all tasks are RETIRED.
     """
     ScaleService: _aio.UnaryUnaryMultiCallable[_control_pb2.ScaleServiceRequest, _control_pb2.ServiceView]  # type: ignore[assignment]
     """Changes only a service's replica count. Fails with INVALID_ARGUMENT for a global service."""
@@ -1146,7 +1152,10 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ServiceLogsPiece], _abc.AsyncIterator[_control_pb2.ServiceLogsPiece]]:
         """Streams the task logs that the nodes still have, each up to the end that it had when its node was first
-        asked. With `follow`, continues with new output.
+        asked. With `follow`, continues with new output. Output that is missing is reported in `gaps`.
+
+        Without `follow`, fails with FAILED_PRECONDITION and the cause INCOMPLETE_LOGS after the last piece if a gap
+        is NO_ANSWER or UNREADABLE, or if all tasks are RETIRED.
         """
 
     @_abc_1.abstractmethod

@@ -1269,6 +1269,9 @@ class LogQuestion(_message.Message):
 
     TASKS_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
+    FOLLOWER_FIELD_NUMBER: _builtins.int
+    follower: _builtins.str
+    """Identifies a reader that follows the logs. For a while, the node keeps what it has not read. Since 0.9.0"""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogPosition]: ...
     @_builtins.property
@@ -1278,10 +1281,11 @@ class LogQuestion(_message.Message):
         *,
         tasks: _abc.Iterable[Global___LogPosition] | None = ...,
         since: _timestamp_pb2.Timestamp | None = ...,
+        follower: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["since", b"since", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["follower", b"follower", "since", b"since", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1296,9 +1300,11 @@ class LogPosition(_message.Message):
     TAIL_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    HAS_STARTED_FIELD_NUMBER: _builtins.int
+    IS_FINAL_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     position: _builtins.int
-    """offset of the next byte; output that is no longer kept is skipped"""
+    """offset of the next byte"""
     tail: _builtins.int
     """at position 0, return only this many last lines; -1 = all"""
     end: _builtins.int
@@ -1307,6 +1313,10 @@ class LogPosition(_message.Message):
     """
     caught_up: _builtins.bool
     """in an answer: the reader has reached that end. Since 0.8.0"""
+    has_started: _builtins.bool
+    """in a question: the task has run, so it must have a log. Since 0.9.0"""
+    is_final: _builtins.bool
+    """The task has ended and the reader has all of its log, so it misses nothing if that is deleted. Since 0.9.0"""
     def __init__(
         self,
         *,
@@ -1315,10 +1325,12 @@ class LogPosition(_message.Message):
         tail: _builtins.int = ...,
         end: _builtins.int = ...,
         caught_up: _builtins.bool = ...,
+        has_started: _builtins.bool = ...,
+        is_final: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "end", b"end", "position", b"position", "tail", b"tail", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "end", b"end", "has_started", b"has_started", "is_final", b"is_final", "position", b"position", "tail", b"tail", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1352,6 +1364,7 @@ class LogAnswer(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """a reader has not caught up, and can continue now"""
     @_builtins.property
@@ -1366,6 +1379,10 @@ class LogAnswer(_message.Message):
     def errors(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """by task ID: why its log cannot be read"""
 
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LogGap]:
+        """without messages. Each precedes its task's `lines`. Since 0.9.0"""
+
     def __init__(
         self,
         *,
@@ -1373,10 +1390,11 @@ class LogAnswer(_message.Message):
         next: _abc.Iterable[Global___LogPosition] | None = ...,
         more: _builtins.bool = ...,
         errors: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        gaps: _abc.Iterable[_types_pb2.LogGap] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "lines", b"lines", "more", b"more", "next", b"next"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "gaps", b"gaps", "lines", b"lines", "more", b"more", "next", b"next"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1223,7 +1223,7 @@ class AttachEvent(_message.Message):
     """why it failed or was stopped; before the end: why it is waiting"""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """set in the first event; since 0.4.0"""
+        """in the first event, and before output that follows a gap; since 0.4.0"""
 
     def __init__(
         self,

@@ -674,6 +674,43 @@ EVICTION_FENCED: Eviction.ValueType  # 3
 """a key rotation of one of its networks continued without its node"""
 Global___Eviction: _TypeAlias = Eviction  # noqa: Y015
 
+class _LogGapCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LogGapCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LogGapCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LOG_GAP_CAUSE_UNSPECIFIED: _LogGapCause.ValueType  # 0
+    LOG_GAP_CAUSE_ROTATED: _LogGapCause.ValueType  # 1
+    """the size limit has deleted it"""
+    LOG_GAP_CAUSE_MAYBE_ROTATED: _LogGapCause.ValueType  # 2
+    """a Docker engine's size limit may have deleted it"""
+    LOG_GAP_CAUSE_DELETED: _LogGapCause.ValueType  # 3
+    """the node no longer has the task's log"""
+    LOG_GAP_CAUSE_UNREADABLE: _LogGapCause.ValueType  # 4
+    """the node cannot read the task's log"""
+    LOG_GAP_CAUSE_NO_ANSWER: _LogGapCause.ValueType  # 5
+    """the node does not answer"""
+    LOG_GAP_CAUSE_RETIRED: _LogGapCause.ValueType  # 6
+    """the tasks have ended, and their silent node is drained, has left or was removed"""
+
+class LogGapCause(_LogGapCause, metaclass=_LogGapCauseEnumTypeWrapper): ...
+
+LOG_GAP_CAUSE_UNSPECIFIED: LogGapCause.ValueType  # 0
+LOG_GAP_CAUSE_ROTATED: LogGapCause.ValueType  # 1
+"""the size limit has deleted it"""
+LOG_GAP_CAUSE_MAYBE_ROTATED: LogGapCause.ValueType  # 2
+"""a Docker engine's size limit may have deleted it"""
+LOG_GAP_CAUSE_DELETED: LogGapCause.ValueType  # 3
+"""the node no longer has the task's log"""
+LOG_GAP_CAUSE_UNREADABLE: LogGapCause.ValueType  # 4
+"""the node cannot read the task's log"""
+LOG_GAP_CAUSE_NO_ANSWER: LogGapCause.ValueType  # 5
+"""the node does not answer"""
+LOG_GAP_CAUSE_RETIRED: LogGapCause.ValueType  # 6
+"""the tasks have ended, and their silent node is drained, has left or was removed"""
+Global___LogGapCause: _TypeAlias = LogGapCause  # noqa: Y015
+
 class _EpochRole:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -4234,6 +4271,46 @@ class LogLine(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LogLine: _TypeAlias = LogLine  # noqa: Y015
+
+@_typing.final
+class LogGap(_message.Message):
+    """output that a log stream lacks. Since 0.9.0"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_IDS_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    cause: Global___LogGapCause.ValueType
+    bytes: _builtins.int
+    """its size in the log's files; 0 = unknown"""
+    message: _builtins.str
+    @_builtins.property
+    def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """one task, or all tasks of a node that does not answer"""
+
+    @_builtins.property
+    def before(self) -> _timestamp_pb2.Timestamp:
+        """the time of the task's next line, if that is known"""
+
+    def __init__(
+        self,
+        *,
+        task_ids: _abc.Iterable[_builtins.str] | None = ...,
+        cause: Global___LogGapCause.ValueType = ...,
+        bytes: _builtins.int = ...,
+        before: _timestamp_pb2.Timestamp | None = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "bytes", b"bytes", "cause", b"cause", "message", b"message", "task_ids", b"task_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogGap: _TypeAlias = LogGap  # noqa: Y015
 
 @_typing.final
 class Epoch(_message.Message):
