@@ -9,14 +9,17 @@ import subprocess
 import sys
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from itertools import islice
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
-from tests.e2e.labs import PatientSwarm
+from tests.e2e.labs import PatientSwarm, run_dir
 from tests.support.timeouts import TIMEOUT_S
 from tests.support.waiting import eventually
 
+from swarmnet.api.v1.control_pb2 import ServiceLogsRequest
+from swarmnet.client.blocking import BlockingClient
 from swarmnet.lab import running
 
 REPOSITORY = Path(__file__).parents[2]
@@ -210,3 +213,21 @@ def test_shipper_finds_a_task_that_is_already_removed(site):
     eventually(lambda: site.lab.run("w1", ["test", "-e", directory]).returncode, "the task is removed")
     with site.collector(), site.shipper():
         assert messages(site.lines("brief", 1)) == ["ready"]
+
+
+def test_follower_gets_a_whole_burst_and_the_last_words_of_a_removed_task(site):
+    task = site.start("burst", "--log-opt max-size=10k --log-opt max-file=2")
+    with BlockingClient([f"unix://{run_dir(site.lab, 'm1')}/manager.sock"]) as client:
+        pieces = client.ServiceLogs(ServiceLogsRequest(ref="burst", follow=True))
+        lines = (line.data.decode() for piece in pieces for line in piece.lines)
+        assert next(lines) == "ready"
+        site.do(task, "seq 20000")
+        assert list(islice(lines, 20000)) == list(map(str, range(1, 20001)))
+
+        def is_rotated():
+            return any(piece.gaps for piece in client.ServiceLogs(ServiceLogsRequest(ref="burst")))
+
+        eventually(is_rotated, "the log is back within its limit")
+        site.do(task, "echo bye")
+        site.ask("service rm burst")
+        assert next(lines) == "bye"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from tests.engine.test_containers import NAME, TASK, Bench, bench, engine, namespace
 from tests.support.timeouts import TIMEOUT_S
 
@@ -17,6 +18,7 @@ class Reader:
     def __init__(self, bench: Bench) -> None:
         self._containers = bench.backend
         self._next = dispatcher.LogPosition(task_id=TASK, tail=-1)
+        self.gaps: list[types.LogGap] = []
 
     async def read(self) -> list[types.LogLine]:
         """Return all lines logged since the last read."""
@@ -24,6 +26,7 @@ class Reader:
         while True:
             answer = await self._containers.read_logs(dispatcher.LogQuestion(tasks=[self._next]))
             lines += answer.lines
+            self.gaps += answer.gaps
             (self._next,) = answer.next
             if not answer.more:
                 return lines
@@ -86,3 +89,27 @@ async def test_container_gets_tty_oom_score_log_driver_and_volume_options(bench:
     bench.containers.forget(TASK)
     await bench.until(lambda: TASK not in bench.containers.statuses())
     assert await bench.backend.volumes.remove_volume("kept-in-memory", with_foreign=False)
+
+
+@pytest.mark.parametrize("driver", ["json-file", "local"])
+@pytest.mark.parametrize(("count", "is_rotated"), [(10, False), (5000, True)])
+async def test_rotation_is_reported(bench: Bench, driver: str, count: int, is_rotated: bool) -> None:
+    limited = types.LogDriver(name=driver, options={"max-size": "20k", "max-file": "3"})
+    bench.start("sh", "-c", f"seq {count}", service_spec=types.ServiceSpec(log_driver=limited))
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    reader = Reader(bench)
+    assert (len(await reader.read()) < count, len(reader.gaps)) == (is_rotated, is_rotated)
+
+
+async def test_follower_gets_a_burst_that_spans_several_files(bench: Bench) -> None:
+    limited = types.LogDriver(name="json-file", options={"max-size": "300k", "max-file": "20"})
+    script = "echo 0; until test -e /go; do sleep 0.1; done; seq 30000; exec sleep 900"
+    bench.start("sh", "-c", script, service_spec=types.ServiceSpec(log_driver=limited))
+    await bench.reached(types.TASK_STATE_RUNNING)
+    reader = Reader(bench)
+    await reader.until(b"0")
+    assert await reader.read() == []
+    bench.engine.docker("exec", NAME, "touch", "/go")
+    await Reader(bench).until(b"30000")  # meanwhile, the engine has to wait for the first reader
+    assert await reader.until(b"30000") == [b"%d" % number for number in range(1, 30001)]
+    assert not reader.gaps

@@ -168,6 +168,18 @@ def logs_end_beside_a_writer(trial: Trial) -> Waits:
     trial.check("the whole logs", len(_log_lines(trial, name)) >= 20)
 
 
+def logs_name_what_rotation_took(trial: Trial) -> Waits:
+    """A log beyond its size limit says so, unless the request excludes what is gone."""
+    if trial.swarm.model.outdated:
+        return
+    name = trial.create("--log-opt=max-size=10k --log-opt=max-file=2", "seq 5000; exec sleep 1d")
+    yield from trial.runs(name, 1)
+    yield from trial.until("the last line", lambda: _log_lines(trial, name, "--raw", "--tail=1") == ["5000"])
+    for tail, is_cut in (("all", True), ("10", False)):
+        notices = trial.swarm.attempt("service", "logs", f"--tail={tail}", name).err
+        trial.check(f"a notice only of missing lines, not {notices!r}", ("rotated away" in notices) == is_cut)
+
+
 def _log_lines(trial: Trial, name: str, *options: str) -> list[str]:
     swarm, argv = trial.swarm, ["swarmnet", "service", "logs", *options, name]
     argv[:0] = "timeout", str(swarm.limit_s(LIMIT_S) / 2)
@@ -183,4 +195,5 @@ SCRIPTS: Final = (
     image_updaters_change_nothing_else,
     run_forwards_signals,
     logs_end_beside_a_writer,
+    logs_name_what_rotation_took,
 )

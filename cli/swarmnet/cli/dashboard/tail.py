@@ -10,7 +10,7 @@ from typing import Final, TypedDict
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.client import Client
-from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.errors import Cause, SwarmnetError
 from swarmnet.core.text.plain import plain
 
 _LINES: Final = 40
@@ -34,7 +34,8 @@ async def tail(client: Client, task_id: str) -> Tail:
             async for piece in client.ServiceLogs(control.ServiceLogsRequest(ref=task_id, tail=_LINES)):
                 buffer.take(piece)
     except SwarmnetError as error:
-        buffer.why.append(error.message)
+        if error.details.get("cause") != Cause.INCOMPLETE_LOGS:  # a warning has said that
+            buffer.why.append(error.message)
     except TimeoutError:
         buffer.why.append(f"no answer within {_TIMEOUT_S:.0f} s")
     return {"lines": buffer.lines(), "why": "; ".join(buffer.why)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Final
 
 from aiohttp import web
@@ -21,11 +22,12 @@ from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.http_errors import not_found, with_docker_commands
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.read_only import without_placeholders
-from swarmnet.core.docker.streams import error_frame, log_frame, parse_timestamp
+from swarmnet.core.docker.streams import error_frame, gap_notice, log_frame, parse_timestamp
 from swarmnet.core.docker.tasks import CHOICES, task_document, task_filters
 from swarmnet.core.docker.versions import NEWEST, Version, split_path
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.identity.hosts import worker_id_on_host
+from swarmnet.core.text.timestamps import stamp
 
 ROUTES: Final = web.RouteTableDef()
 _WAITING: Final = "_up-to-date"
@@ -122,10 +124,15 @@ async def _write_logs(
     timestamps, details = is_true(request, "timestamps"), is_true(request, "details")
     missing: set[str] = set()
     async for piece in gateway_of(request).swarm.ServiceLogs(logs_request):
-        missing.update(piece.warnings)
+        if not piece.gaps:  # a manager of 0.8.0 only warns
+            missing.update(piece.warnings)
+        notices = [gap_notice(each, stamp(time.time())) for each in piece.gaps]
         # a task started after the request
-        if any(line.task_id not in origins for line in piece.lines):
+        if any(line.task_id not in origins for line in (*notices, *piece.lines)):
             origins |= await _origins(gateway_of(request), request)
+        for line in notices:  # also if stderr is not wanted
+            task = origins.get(line.task_id)
+            await response.write(log_frame(line, task, timestamps=timestamps, details=details))
         for line in piece.lines:
             if wanted[line.error]:
                 task = origins.get(line.task_id)

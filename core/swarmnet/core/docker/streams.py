@@ -105,6 +105,12 @@ def log_frame(line: types.LogLine, task: types.Task | None, *, timestamps: bool,
     return data if task is not None and task.spec.tty else _frame(_ERROR if line.error else _OUT, data)
 
 
+def gap_notice(gap: types.LogGap, now: Timestamp) -> types.LogLine:
+    """Return a gap as a line on its task's stderr, as Docker's streams have no warnings."""
+    at, text = gap.before if gap.HasField("before") else now, f"swarmnet: warning: {gap.message}"
+    return types.LogLine(task_id=next(iter(gap.task_ids), ""), at=at, error=True, data=text.encode())
+
+
 def error_frame(reason: str) -> bytes:
     """Encode the final frame of an interrupted stream, which the docker CLI prints as an engine error."""
     return _frame(_SYSTEM, reason.encode())

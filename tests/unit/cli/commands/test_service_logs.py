@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import io
 import sys
+from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.control_pb2 import ServiceLogsPiece, ServiceLogsRequest
 from swarmnet.cli.commands.exec_session import _output_writer
-from swarmnet.cli.commands.service.logs import Printer
+from swarmnet.cli.commands.service.logs import Printer, print_logs
+from swarmnet.core.errors import FailedPrecondition
 
 SESSION: Any = None
 
@@ -88,3 +92,22 @@ def test_line_fragments_are_joined_up_to_the_maximum_length(
     printer.print(types.LogLine(task_id="t", data=b"end"))
     lines = capfdbinary.readouterr().out.splitlines()
     assert [len(each) - len(b"web.1    | ") for each in lines] == [64 * 16384, 36 * 16384 + 3]
+
+
+def test_gap_is_named_in_its_place_and_a_failure_comes_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    gap = types.LogGap(task_ids=["t"], before={"seconds": 1})
+
+    def logs(_: object) -> Iterator[ServiceLogsPiece]:
+        yield ServiceLogsPiece(lines=[types.LogLine(task_id="t", data=b"cut", continued=True)])
+        after = types.LogLine(task_id="t", data=b"unfinished", continued=True)
+        yield ServiceLogsPiece(gaps=[gap], warnings=["rotated"], lines=[after])
+        raise FailedPrecondition("incomplete")
+
+    output = io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True)
+    monkeypatch.setattr(sys, "stdout", output)
+    monkeypatch.setattr(sys, "stderr", output)
+    source: Any = SimpleNamespace(logs=logs)
+    printer = Printer(source, timestamps=False, raw=True, ids=True, whole=False)
+    with pytest.raises(FailedPrecondition):
+        print_logs(source, ServiceLogsRequest(), printer, follow=False, tail="all", since="")
+    assert output.buffer.getvalue() == b"cut\nWarning: rotated\nunfinished\n"

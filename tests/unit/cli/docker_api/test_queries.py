@@ -73,8 +73,12 @@ async def test_one_task_is_found_without_listing_tasks(docker: Docker) -> None:
 
 
 async def test_incomplete_logs_end_with_an_error(docker: Docker) -> None:
-    body = (await docker.get("/services/web/logs", stdout="1")).body
-    assert (body[0], body[8:]) == ("\x03", "incomplete log stream: no logs from node w1: not asked")
+    body = await (await docker.http.get("/services/web/logs?stdout=1&details=1")).text("latin-1")
+    notice, _, error = body.partition("\x03\0\0\0")
+    assert notice[0] == "\x02"
+    assert "com.docker.swarm.node.id=node-w1," in notice, "Docker's client refuses a line without its origin"
+    assert notice.endswith(" swarmnet: warning: no logs from node w1: not asked\n")
+    assert error[4:].startswith("the logs are incomplete: no logs from node w1: not asked")
 
 
 def test_terminal_output_is_not_framed() -> None:

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 from tests.support.timeouts import TIMEOUT_S
 from tests.unit.control_api import FakeManagers, WatchContext, make_api, make_swarm
-from tests.unit.local_raft import put, service
+from tests.unit.local_raft import put, remove, service
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import NotFound
+from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.store.state import State
 from swarmnet.manager.control.node_queries import logs
 from swarmnet.worker.orchestrator.log_queries import read_logs
@@ -44,7 +44,18 @@ class Nodes:
         return {node_id: answer}
 
 
-async def test_lines_are_sorted_and_unresponsive_nodes_produce_warnings() -> None:
+async def read_incomplete(
+    api: Any, request: control.ServiceLogsRequest, reason: str
+) -> list[control.ServiceLogsPiece]:
+    """Return the pieces that precede the request's failure."""
+    pieces = []
+    with pytest.raises(FailedPrecondition, match=f"the logs are incomplete: {reason}"):  # noqa: PT012
+        async for piece in api.ServiceLogs(request, WatchContext()):
+            pieces.append(piece)
+    return pieces
+
+
+async def test_lines_are_sorted_and_unresponsive_nodes_fail_the_request_at_its_end() -> None:
     swarm = make_swarm()
     for name, node in (("a", "w1"), ("b", "w1"), ("c", "w2"), ("d", "")):
         state = types.TASK_STATE_RUNNING if node else types.TASK_STATE_PENDING
@@ -55,7 +66,7 @@ async def test_lines_are_sorted_and_unresponsive_nodes_produce_warnings() -> Non
         )
     api = make_api(swarm, FakeManagers(), Nodes(a=[1, 4, 5], b=[2, 3]).ask)
     request = control.ServiceLogsRequest(ref="web")
-    pieces = [piece async for piece in api.ServiceLogs(request, WatchContext())]  # type: ignore[arg-type]
+    pieces = await read_incomplete(api, request, "no logs from node w2: it is silent")
     lines = [(line.task_id, line.at.seconds) for piece in pieces for line in piece.lines]
     assert lines == [("a", 1), ("b", 2), ("b", 3), ("a", 4), ("a", 5)]
     assert [w for piece in pieces for w in piece.warnings] == ["no logs from node w2: it is silent"]
@@ -206,6 +217,32 @@ async def test_tasks_without_readable_logs_do_not_hide_the_others(tmp_path: Path
         return dict.fromkeys(node_ids, dispatcher.Answer(logs=read_logs(question.logs, tmp_path.joinpath)))
 
     api, request = make_api(swarm, FakeManagers(), ask), control.ServiceLogsRequest(ref="web", tail=5)
-    (piece,) = [each async for each in api.ServiceLogs(request, WatchContext())]  # type: ignore[arg-type]
+    (piece,) = await read_incomplete(api, request, "no logs of task broken")
     assert [line.data for line in piece.lines] == [b"hello"]
     assert piece.warnings == ["no logs of task broken on w1: Not a directory"]
+
+
+async def test_removed_node_fails_only_a_request_for_nothing_else() -> None:
+    swarm = make_swarm()
+    for name, node in (("a", "node-w1"), ("old", "node-w2")):
+        task = types.Task(meta=types.Meta(id=name), service_id="svc-web", node_id=node)
+        task.state = types.TASK_STATE_ORPHANED
+        put(swarm.state, task)
+    remove(swarm.state, types.Node, "node-w2")
+    api = make_api(swarm, FakeManagers(), Nodes(a=[1]).ask)
+    (piece,) = [each async for each in api.ServiceLogs(control.ServiceLogsRequest(ref="web"), WatchContext())]  # type: ignore[arg-type]
+    assert [(gap.task_ids, gap.cause) for gap in piece.gaps] == [(["old"], types.LOG_GAP_CAUSE_RETIRED)]
+    await read_incomplete(api, control.ServiceLogsRequest(ref="old"), "no logs from node")
+
+
+async def test_follower_asks_for_a_new_task_before_its_pause_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "FOLLOW_PAUSE_S", 3600)
+    monkeypatch.setattr(logs, "_CHECKS_PER_PAUSE", 360_000)
+    swarm = make_swarm()
+    task = types.Task(meta=types.Meta(id="a"), service_id="svc-web", node_id="node-w1")
+    task.state = types.TASK_STATE_ASSIGNED
+    asyncio.get_running_loop().call_later(0.01, put, swarm.state, task)
+    request = control.ServiceLogsRequest(ref="web", follow=True)
+    pieces = make_api(swarm, FakeManagers(), Nodes(a=[1]).ask).ServiceLogs(request, WatchContext())  # type: ignore[arg-type]
+    async with aclosing(pieces), asyncio.timeout(TIMEOUT_S):
+        assert (await anext(pieces)).lines

@@ -19,6 +19,7 @@ from swarmnet.worker.common.assignment import split_attachments
 from swarmnet.worker.orchestrator import attachments
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.docker import holder
+from swarmnet.worker.orchestrator.log_followers import LogFollowers, hold_path
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.shim import tasklog
 
@@ -67,11 +68,14 @@ class Scene:
             self._wait_until_unused,
             send_signal=self._send_signal,
             keep_log=nullcontext,
+            followers=LogFollowers(folder),
             look_up=None,
         )
         self.folder = taskdir.directory(folder, TASK).path
         self.folder.mkdir(parents=True)
-        self._log = tasklog.Writer(str(self.folder), link_prefix="", attributes="")
+        self._log = tasklog.Writer(
+            str(self.folder), 100, link_prefix="", attributes="", hold=str(hold_path(folder, TASK))
+        )
 
     async def _read_container(self, asked: dispatcher.LogPosition) -> dispatcher.LogAnswer | None:
         """Return the container's log one line per call."""
@@ -132,6 +136,18 @@ async def test_output_is_streamed_before_the_exit_status(scene: Scene) -> None:
     asked = dispatcher.AttachTaskRequest(network="net", image="host", command=["date"], request_id="id")
     assert scene.managers.attached == [asked]
     assert scene.managers.detached == []
+
+
+async def test_burst_is_streamed_whole_and_an_earlier_loss_is_named(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tasklog, "_KEPT_FREE_BYTES", 0)
+    scene.write(b"lost\n" * 20)
+    async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
+        assert (await anext(events)).warnings[0].startswith("100 bytes of output before ")
+        scene.write(b"kept\n" * 100)
+        scene.end(0)
+        assert b"".join([each.output async for each in events]) == b"kept\n" * 100
 
 
 async def test_options_are_sent_with_attach_with(scene: Scene) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -25,6 +26,7 @@ class Node:
         self.folder = folder
         self.tasks: list[types.Task] = []
         self.rounds = 0
+        self.piece = control.ServiceLogsPiece()
 
     def start(self, name: str, segment_bytes: int = 0, kept_segments: int = 0) -> Writer:
         (self.folder / name).mkdir()
@@ -35,11 +37,11 @@ class Node:
         self, cursors: LogCursors, meanwhile: Callable[[], object] = lambda: None
     ) -> Sequence[types.LogLine]:
         """Read until the reader would end or pause. `meanwhile` runs after each round."""
-        piece = control.ServiceLogsPiece()
+        piece = self.piece = control.ServiceLogsPiece()
         for self.rounds in range(1, MAX_ROUNDS):
             for question in cursors.questions(self.tasks).values():
                 answer = dispatcher.Answer(logs=read_logs(question.logs, self.folder.joinpath))
-                cursors.record_answer("n", "w1", answer, piece)
+                cursors.record_answer("n", types.Node(hostname="w1"), answer, piece)
             meanwhile()
             if not cursors.more:
                 return piece.lines
@@ -52,7 +54,7 @@ def node(tmp_path: Path) -> Node:
 
 
 def request(since_ns: int = 0, **fields: int) -> LogCursors:
-    return LogCursors(control.ServiceLogsRequest(since={"nanos": since_ns}, **fields))  # type: ignore[arg-type]
+    return LogCursors(control.ServiceLogsRequest(since={"nanos": since_ns}, **fields), "reader")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("kept_segments", [100, 8])
@@ -63,6 +65,7 @@ def test_request_ends_although_tasks_write_faster_than_it_reads(node: Node, kept
     lines = node.read(request(), lambda: [each.feed("o", KILOBYTE * 1500, 2) for each in writers])
     assert {line.at.nanos for line in lines} == {1}
     assert len(lines) == 2503 or kept_segments == 8, "only rotation loses lines"
+    assert sum(gap.bytes for gap in node.piece.gaps) == (2503 - len(lines)) * (len(KILOBYTE) + 5)
 
 
 def test_tail_is_fixed_even_for_tasks_that_the_first_reply_has_no_room_for(node: Node) -> None:
@@ -128,3 +131,70 @@ def test_follower_with_a_tail_gets_all_lines_of_a_task_that_starts_later(node: N
     assert not node.read(cursors)
     node.start("new").feed("o", b"one\ntwo\n", 2)
     assert len(node.read(cursors)) == 2
+
+
+@pytest.mark.parametrize(
+    ("asked", "lines", "is_reported"),
+    [
+        ({}, 15, True),
+        ({"tail": 0}, 0, False),
+        ({"tail": 15}, 15, False),
+        ({"tail": 16}, 15, True),
+        ({"since_ns": 129}, 15, True),
+        ({"since_ns": 131}, 14, False),
+        ({"since_ns": 999}, 0, False),
+    ],
+)
+@pytest.mark.parametrize("size", [100, 10_000])
+def test_rotation_is_reported_unless_the_request_excludes_it(
+    node: Node, asked: dict[str, int], lines: int, is_reported: bool, size: int
+) -> None:
+    writer = node.start("t", 10 * size)
+    for at_ns in range(100, 145):
+        writer.feed("o", b"x" * (size - 8) + b"\n", at_ns)
+    assert len(node.read(request(**asked))) == lines
+    message = (
+        f"task t on w1: {30 * size} bytes of output before 1970-01-01T00:00:00.000000130Z were rotated away"
+    )
+    assert node.piece.warnings == [message] * is_reported
+
+
+def test_follower_is_told_what_rotation_took_from_it(node: Node) -> None:
+    writer, cursors = node.start("t", 100), request(follow=True)
+    writer.feed("o", b"seen\n" * 3, 1)
+    node.read(cursors)
+    writer.feed("o", b"more\n" * 42, 2)
+    assert len(node.read(cursors)) == 15
+    assert [(gap.cause, gap.bytes) for gap in node.piece.gaps] == [(types.LOG_GAP_CAUSE_ROTATED, 270)]
+
+
+def test_follower_reads_the_last_lines_of_a_deleted_task(node: Node) -> None:
+    writer, cursors = node.start("t"), request(follow=True)
+    node.read(cursors)
+    writer.feed("o", b"bye\n", 1)
+    node.tasks.clear()
+    assert [line.data for line in node.read(cursors)] == [b"bye"]
+    node.read(cursors)
+    assert not cursors.questions([])
+
+
+@pytest.mark.parametrize("has_started", [True, False])
+def test_deleted_log_is_reported_once(node: Node, has_started: bool) -> None:
+    node.start("t")
+    if has_started:
+        node.tasks[0].started_at.FromSeconds(1)
+    shutil.rmtree(node.folder / "t")
+    cursors = request(follow=True)
+    node.read(cursors)
+    assert node.piece.warnings == ["task t on w1: its log has been deleted"] * has_started
+    node.read(cursors)
+    assert not node.piece.warnings
+
+
+def test_resumed_follower_neither_misses_nor_repeats_lines_of_the_same_time(node: Node) -> None:
+    writer = node.start("t")
+    writer.feed("o", b"one\n", 1)
+    node.read(request(follow=True))
+    writer.feed("o", b"two\n", 1)
+    resumed = control.ServiceLogsRequest(follow=True, positions=node.piece.positions)
+    assert [line.data for line in node.read(LogCursors(resumed, "next"))] == [b"two"]

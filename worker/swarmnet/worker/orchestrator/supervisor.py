@@ -33,6 +33,7 @@ from swarmnet.worker.orchestrator.lifecycle import (
     Unkillable,
     Work,
 )
+from swarmnet.worker.orchestrator.log_followers import LogFollowers
 from swarmnet.worker.orchestrator.predecessors import Claim
 from swarmnet.worker.orchestrator.preparations import Explain, Preparations, Request, blame_host
 from swarmnet.worker.orchestrator.process import shutdown
@@ -165,6 +166,7 @@ class Supervisor:
         self._backends, self._state_dir, self._changed = backends, state_dir, changed
         self._runs: dict[str, Run] = {}
         self._logs_read: dict[str, asyncio.Event] = {}
+        self.log_followers = LogFollowers(state_dir)
         self._jobs = Jobs()
         self._threads = Threads()
         self._preparations = Preparations(self._prepare, health, self._jobs, changed)
@@ -199,6 +201,7 @@ class Supervisor:
     async def adopt(self) -> None:
         """Take over the tasks of a previous worker process."""
         await self._threads.run(shutdown.clear, self._state_dir)
+        self._jobs.start(self.log_followers.run())
         for backend in self._backends:
             await backend.adopt(partial(self._found, backend))
 
@@ -259,6 +262,7 @@ class Supervisor:
         for backend in self._backends:
             await backend.close()
         await self._jobs.cancel()  # those of tasks that were adopted meanwhile
+        await self.log_followers.close()
 
     def _backend_for(self, _spec: ImageUser, /) -> Backend:
         return self._backends[0]
@@ -399,6 +403,7 @@ class Supervisor:
     async def _remove(self, run: Run) -> None:
         if read := self._logs_read.get(run.task_id):
             await read.wait()
+        await self.log_followers.wait_until_read(run.task_id)
         await run.backend.remove(run.task_id)
         if self._runs.get(run.task_id) is run:
             del self._runs[run.task_id]

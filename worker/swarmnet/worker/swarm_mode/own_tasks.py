@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from typing import Final
@@ -16,7 +17,7 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput
 from swarmnet.api.v1.local_pb2 import DownTask
 from swarmnet.core.errors import InvalidArgument, NotFound, one_line
 from swarmnet.core.orchestrator.exec_requests import check_command, check_unambiguous, program_name, spec_in
-from swarmnet.core.orchestrator.log_cursors import FOLLOW_PAUSE_S, LogCursors, sort_by_time
+from swarmnet.core.orchestrator.log_cursors import FOLLOW_PAUSE_S, LogCursors, has_news, sort_by_time
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.task_display import is_starting, restarts_hint, shown_state, task_name
 from swarmnet.core.orchestrator.tasks import is_attachment, is_ended, is_running, is_wanted
@@ -55,16 +56,18 @@ class OwnTasks:
     async def logs(self, request: control.ServiceLogsRequest) -> AsyncGenerator[control.ServiceLogsPiece]:
         """Yield the requested log lines. Raise NotFound if a service or task is not on this node."""
         refs = set() if request.all else {self._resolve(each) for each in request.refs or [request.ref]}
-        cursors = LogCursors(request, ends_are_final=False)
+        cursors = LogCursors(request, secrets.token_hex(8), ends_are_final=False)
+        node = types.Node(hostname=self._hostname)
         while True:
             tasks = [each for each in self._tasks() if request.all or refs & _refs_of(each)]
             piece = control.ServiceLogsPiece()
             for node_id, question in cursors.questions(tasks).items():
-                cursors.record_answer(node_id, self._hostname, await self._answer(question), piece)
-            if piece.lines or piece.warnings:
+                cursors.record_answer(node_id, node, await self._answer(question), piece)
+            if has_news(piece):
                 yield sort_by_time(piece)
             if not cursors.more:
                 if not request.follow:
+                    cursors.check_complete()
                     return
                 await asyncio.sleep(FOLLOW_PAUSE_S)
 

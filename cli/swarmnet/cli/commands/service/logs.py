@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import Final
 
@@ -21,7 +21,7 @@ from swarmnet.cli.output.printing import F, echo
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_count
 from swarmnet.cli.parsing.groups import DockerCommand
-from swarmnet.core.errors import OutcomeUnknown, Unavailable
+from swarmnet.core.errors import OutcomeUnknown, SwarmnetError, Unavailable
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.text.plain import plain
 
@@ -64,6 +64,9 @@ def logs(session: Session, /, *, name: str, follow: bool, tail: str, since: str,
          no_task_ids: bool, no_trunc: bool) -> None:  # fmt: skip
     """Fetch the logs of a service or task, including stopped tasks.
 
+    Warns of output that was rotated away. Without --follow, fails after printing the rest if a node does not
+    answer.
+
     \b
     Example:
       swarmnet service logs -f --tail 20 web
@@ -90,23 +93,32 @@ def print_logs(
     if since:
         request.since.CopyFrom(parse_time(since, time.time()))
     delays = iter(RETRY_DELAYS_S if follow else ())
-    while (failure := _show(source, request, printer)) is not None:
-        if (delay_s := next(delays, None)) is None:
-            raise failure
-        time.sleep(delay_s)
-        source.reconnect()
+    try:
+        while (failure := _show(source, request, printer)) is not None:
+            if (delay_s := next(delays, None)) is None:
+                raise failure
+            time.sleep(delay_s)
+            source.reconnect()
+    except SwarmnetError:
+        printer.flush_partial()
+        raise
     printer.flush_partial()
 
 
 def _show(source: TaskSource, request: control_pb2.ServiceLogsRequest, printer: Printer) -> Exception | None:
-    """Print task logs, advancing `request.since` for a retry. Return the error if the connection is lost."""
+    """Print task logs, advancing `request` for a retry. Return the error if the connection is lost."""
     try:
         for piece in source.logs(request):
+            printer.flush_partial(
+                {id_ for gap in piece.gaps if gap.HasField("before") for id_ in gap.task_ids}
+            )
             for warning in piece.warnings:
                 echo(f"Warning: {warning}", err=True)
-            if piece.lines:
-                printer.print(*piece.lines)
+            printer.print(*piece.lines)
+            request.positions.update(piece.positions)
+            if piece.lines and not request.positions:  # from a daemon of 0.8.0
                 request.since.FromNanoseconds(piece.lines[-1].at.ToNanoseconds() + 1)
+            if piece.lines or piece.positions:
                 request.ClearField("tail")
     except (Unavailable, OutcomeUnknown) as error:
         return error
@@ -137,9 +149,10 @@ class Printer:
                 output += heads[line.task_id], sanitize_line(data) if escape else data, b"\n"
             click.echo(b"".join(output), err=error, nl=False)
 
-    def flush_partial(self) -> None:
-        """Print the buffered lines that lack a final newline."""
-        self.print(*(types.LogLine(task_id=task_id, error=error) for task_id, error in self._partial))
+    def flush_partial(self, task_ids: Container[str] | None = None) -> None:
+        """Print the buffered lines that lack a final newline, by default those of all tasks."""
+        chosen = (each for each in self._partial if task_ids is None or each[0] in task_ids)
+        self.print(*(types.LogLine(task_id=task_id, error=error) for task_id, error in chosen))
 
     def _join_fragments(self, lines: Iterable[types.LogLine]) -> Iterator[tuple[types.LogLine, bytes]]:
         """Yield the last fragment and the whole data of each complete line, and buffer the rest."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from itertools import islice
@@ -14,7 +15,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound
-from swarmnet.core.orchestrator.log_cursors import FOLLOW_PAUSE_S, LogCursors, sort_by_time
+from swarmnet.core.orchestrator.log_cursors import FOLLOW_PAUSE_S, LogCursors, has_news, sort_by_time
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task
 from swarmnet.manager.control.context import Ask, HandlerGroup
@@ -24,6 +25,7 @@ _MAX_CONCURRENT_QUERIES: Final = 16
 """The number of nodes that are queried concurrently."""
 _TIMEOUT_S: Final = 1.0
 """The longest wait for a node when following, so that a slow node does not delay other nodes' lines."""
+_CHECKS_PER_PAUSE: Final = 5
 _PIECE_BYTES: Final = 1 << 20
 """The size at which a response message is sent. Lines are sorted by time only within one message."""
 
@@ -45,23 +47,33 @@ class LogHandlers(HandlerGroup):
     async def _pieces(
         self, request: control.ServiceLogsRequest, refs: Sequence[str], poller: _Poller
     ) -> AsyncGenerator[control.ServiceLogsPiece, None]:
-        cursors = LogCursors(request)
+        cursors = LogCursors(request, secrets.token_hex(8))
         while True:
+            version = self._store.state.table_version(types.Task)
             queries = cursors.questions(self._tasks_of(refs))
             piece, size = control.ServiceLogsPiece(), 0
             async with aclosing(poller.answers(queries)) as answers:
                 async for node_id, answer in answers:
-                    cursors.record_answer(node_id, self._hostname(node_id) or node_id, answer, piece)
+                    cursors.record_answer(node_id, self._store.state.get(types.Node, node_id), answer, piece)
                     size += answer.ByteSize()
                     if size > _PIECE_BYTES:
                         yield sort_by_time(piece)
                         piece, size = control.ServiceLogsPiece(), 0
-            if piece.lines or piece.warnings:
+            if has_news(piece):
                 yield sort_by_time(piece)
             if not cursors.more:
                 if not request.follow:
+                    cursors.check_complete()
                     return
-                await asyncio.sleep(FOLLOW_PAUSE_S)
+                await self._pause(refs, cursors, version)
+
+    async def _pause(self, refs: Sequence[str], cursors: LogCursors, version: int) -> None:
+        """Wait for the next round. A new task ends the wait, so that its node holds its first output."""
+        for _ in range(_CHECKS_PER_PAUSE):
+            await asyncio.sleep(FOLLOW_PAUSE_S / _CHECKS_PER_PAUSE)
+            before, version = version, self._store.state.table_version(types.Task)
+            if version != before and cursors.has_new(self._tasks_of(refs)):
+                return
 
     def _resolve_ref(self, ref: str) -> str:
         """Resolve the argument of `service logs` to a service ID, a task ID or a task name such as web.1.

@@ -38,13 +38,18 @@ class Reader:
         self._logs = logs
         self.next = dispatcher.LogPosition(task_id=task, tail=tail)
         self.more = True
+        self.since_ns = 0
+        self.gaps: list[types.LogGap] = []
 
     async def ask(
         self, *, ended: bool = False, max_bytes: int = MAX_BYTES, wait_s: float = TIMEOUT_S
     ) -> list[types.LogLine]:
         until = asyncio.get_running_loop().time() + wait_s
-        answer = await self._logs.read("c", self.next, 0, ended=ended, limits=Limits(max_bytes, until))
+        answer = await self._logs.read(
+            "c", self.next, self.since_ns, ended=ended, limits=Limits(max_bytes, until)
+        )
         (self.next,), self.more = answer.next, answer.more
+        self.gaps += answer.gaps
         return list(answer.lines)
 
     async def all(self, *, ended: bool = False) -> list[types.LogLine]:
@@ -220,6 +225,7 @@ async def test_resumed_history_ends_where_the_log_did_at_first(engine: FakeEngin
 
 
 async def test_live_log_is_not_chased_beyond_the_present(engine: FakeEngine, client: Logs) -> None:
+    engine.write(START, b"old\n")
     reader = Reader(client)
     await reader.all()
     for number in range(10):
@@ -228,3 +234,70 @@ async def test_live_log_is_not_chased_beyond_the_present(engine: FakeEngine, cli
         while not await reader.ask(max_bytes=100):
             pass
     assert not reader.more
+
+
+def write(engine: FakeEngine, numbers: range) -> None:
+    for number in numbers:
+        engine.write(START + number, b"%d\n" % number)
+
+
+async def read_up_to(reader: Reader, last: int) -> list[int]:
+    numbers: list[int] = []
+    async with asyncio.timeout(TIMEOUT_S):
+        while last not in numbers:
+            numbers += [int(each.data) for each in await reader.all()]
+    return numbers
+
+
+@pytest.mark.parametrize(("earlier", "tail"), [(0, -1), (0, 0), (3, -1), (3, 0)])
+@pytest.mark.parametrize("burst", [2, 50])
+async def test_follower_gets_exactly_the_new_lines(
+    engine: FakeEngine, client: Logs, monkeypatch: pytest.MonkeyPatch, earlier: int, tail: int, burst: int
+) -> None:
+    monkeypatch.setattr(logs, "_LAST_LINES", 10)
+    write(engine, range(earlier))
+    reader = Reader(client, tail)
+    assert len(await reader.all()) == (earlier if tail else 0)
+    write(engine, range(10, 10 + burst))
+    assert await read_up_to(reader, 9 + burst) == list(range(10, 10 + burst))
+
+
+LIMITED = {"Type": "json-file", "Config": {"max-size": "1k"}}
+
+
+@pytest.mark.parametrize(
+    ("config", "tail", "since", "is_reported"),
+    [
+        ({"Type": "json-file"}, -1, 0, False),
+        (LIMITED, -1, 0, True),
+        (LIMITED, 10, 0, False),
+        (LIMITED, 11, 0, True),
+        (LIMITED, -1, START + 5, True),
+        (LIMITED, -1, START + 11, False),
+    ],
+)
+async def test_possible_rotation_is_reported_unless_the_request_excludes_it(
+    engine: FakeEngine, client: Logs, config: object, tail: int, since: int, is_reported: bool
+) -> None:
+    engine.container["HostConfig"] = {"LogConfig": config}
+    write(engine, range(10, 20))
+    reader = Reader(client, tail)
+    reader.since_ns = since
+    await reader.all()
+    assert [gap.cause for gap in reader.gaps] == [types.LOG_GAP_CAUSE_MAYBE_ROTATED] * is_reported
+
+
+async def test_follower_that_rotation_overtakes_is_told(engine: FakeEngine, client: Logs) -> None:
+    engine.container["HostConfig"] = {"LogConfig": LIMITED}
+    write(engine, range(2))
+    reader = Reader(client, tail=1)
+    await reader.all()
+    write(engine, range(2, 3))
+    await read_up_to(reader, 2)
+    write(engine, range(50, 100))  # the live response passes over the lines in between
+    await reader.ask(max_bytes=1)
+    del engine.lines[:3]
+    assert await read_up_to(reader, 99) == list(range(50, 100))
+    assert [(gap.cause, gap.before.ToNanoseconds()) for gap in reader.gaps] == [
+        (types.LOG_GAP_CAUSE_ROTATED, START + 50)
+    ]

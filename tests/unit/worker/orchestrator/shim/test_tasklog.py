@@ -26,7 +26,7 @@ def test_lines_come_back_with_their_time_and_stream(tmp_path: Path) -> None:
     writer.feed("o", b"one\ntw", 1)
     writer.feed("e", b"bad\n", 2)
     writer.feed("o", b"o\n", 3)
-    lines, _ = read(str(tmp_path), 0)
+    lines = read(str(tmp_path), 0)[0]
     assert [(line.at_ns, line.error, line.data) for line in lines] == [
         (1, False, b"one"),
         (2, True, b"bad"),
@@ -49,12 +49,12 @@ def test_long_line_is_split_without_loss(tmp_path: Path, end: bytes) -> None:
     long = b"x" * (2 * MAX_LINE_BYTES + 5)
     writer.feed("o", long + end, 1)
     writer.feed("o", b"", 2)
-    lines, _ = read(str(tmp_path), 0)
+    lines = read(str(tmp_path), 0)[0]
     assert b"".join(line.data for line in lines) == long
     assert [line.continued for line in lines] == [True, True, not end]
 
 
-def test_reader_skips_deleted_segments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_counts_deleted_segments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 1000)
     writer = make_writer(str(tmp_path))
     position, seen = 0, []
@@ -66,7 +66,8 @@ def test_reader_skips_deleted_segments(tmp_path: Path, monkeypatch: pytest.Monke
                 position = batch[1]
     assert seen == list(range(197))
     assert len(segments(str(tmp_path))) == 2
-    assert logged(tmp_path)[-1] != b"0"
+    writer.feed("o", b"more\n" * 200, 1)
+    assert read(str(tmp_path), 7)[2] == segments(str(tmp_path))[0] - 7
     assert logged(tmp_path, 0)[0] == logged(tmp_path, segments(str(tmp_path))[0])[0]
 
 
@@ -87,7 +88,7 @@ def test_tail_spans_segments(
 
 
 def test_a_log_that_is_not_there_is_empty(tmp_path: Path) -> None:
-    assert read(str(tmp_path), 5) == ([], 5)
+    assert read(str(tmp_path), 5) == ([], 5, 0)
     assert tail(str(tmp_path), 3) == 0
 
 
@@ -127,20 +128,23 @@ def test_log_resumes_after_a_failed_rotation(tmp_path, monkeypatch):
     def refuse(*_):
         raise OSError("no inodes")
 
-    writer = make_writer(str(tmp_path), 50)
+    writer = make_writer(str(tmp_path), 50, 3)
     writer.feed("o", b"first\n", 1)
     with monkeypatch.context() as patch:
         patch.setattr(tasklog.os, "open", refuse)
         writer.feed("o", b"x" * 50 + b"\nlost\n", 2)
     writer.feed("o", b"again\n", 3)
-    assert logged(tmp_path, read(str(tmp_path), 0)[1]) == [b"again"]
+    assert logged(tmp_path, read(str(tmp_path), 0)[1]) == [
+        b"swarmnet: 10 bytes of output could not be written to this log",
+        b"again",
+    ]
 
 
 def test_readers_skip_the_longest_attributes(tmp_path: Path) -> None:
     make_writer(str(tmp_path), attributes="a" * MAX_ATTRIBUTES_BYTES).feed(
         "e", b"x" * MAX_LINE_BYTES + b"y z\n", 1
     )
-    lines, _ = read(str(tmp_path), 0, max_bytes=1)
+    lines = read(str(tmp_path), 0, max_bytes=1)[0]
     assert [(len(each.data), each.error, each.continued) for each in lines[:1]] == [
         (MAX_LINE_BYTES, True, True)
     ]
@@ -183,3 +187,26 @@ def test_link_shows_the_log_of_a_restarted_task(tmp_path: Path, is_log_kept: boo
         next(tmp_path.glob("log.*")).unlink()
     make_writer(str(tmp_path), link_prefix=f"{tmp_path}/web@").feed("o", b"two\n", 2)
     assert inodes(tmp_path, "web@*.log") == inodes(tmp_path, "log.*")
+
+
+@pytest.mark.parametrize(
+    ("bound", "value", "kept"),
+    [
+        ("MAX_HELD_BYTES", 1 << 20, 21),
+        ("MAX_HELD_BYTES", 350, 5),
+        ("_MAX_HELD_SEGMENTS", 4, 6),
+        ("_has_room", lambda _: False, 2),
+    ],
+)
+def test_hold_keeps_segments_within_its_bounds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bound: str, value: object, kept: int
+) -> None:
+    monkeypatch.setattr(tasklog, "_KEPT_FREE_BYTES", 0)
+    monkeypatch.setattr(tasklog, bound, value)
+    folder, hold = str(tmp_path), tmp_path / "hold"
+    hold.touch()
+    make_writer(folder, 100, hold=str(hold), link_prefix=f"{folder}/web@").feed("o", b"line\n" * 200, 1)
+    assert segments(folder) == list(range(0, 2001, 100))[-kept:]
+    assert len(inodes(tmp_path, "web@*.log")) <= 2
+    tasklog.release(folder, str(hold))
+    assert segments(folder) == [1900, 2000]

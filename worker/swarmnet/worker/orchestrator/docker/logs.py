@@ -7,13 +7,21 @@ worker therefore reads only as much as it needs, and keeps the response open bri
 
 A history ends where the log did when it was requested. If it has to be requested again, it ends at the time
 of the first request, which the reader's position carries as `end`.
+
+A live response can skip lines without a sign: it starts a fixed number of lines before the end, and the
+engine passes over whole files if it lags. So it is given up unless it begins with a line that the reader has,
+and when the reader falls behind a log that rotates. A new history then continues from the reader's position.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
+from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass
+from itertools import dropwhile
 from typing import Final, NamedTuple
 
 from aiohttp import ClientError, ClientResponse
@@ -22,6 +30,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.frames import read_lines
+from swarmnet.worker.orchestrator.docker.log_limits import LogLimit, read_limit
 from swarmnet.worker.system.threads import Threads
 
 _IDLE_S: Final = 10.0
@@ -31,9 +40,9 @@ _QUIET_S: Final = 0.05
 _MAX_HISTORIES: Final = 8
 """The limit on open history responses. Each holds about 400 KiB in socket buffers."""
 _LAST_LINES: Final = 10_000
-"""The `tail` of a live request, which spares the engine a full scan. It is assumed to exceed the number of
-lines written between the end of the history and that request.
-"""
+"""The `tail` of a live request, which spares the engine a full scan."""
+_CHECK_S: Final = 2.5
+"""How long a read may overrun its deadline to find out whether the log has been rotated."""
 _MAX_REST_BYTES: Final = 1 << 20
 
 
@@ -51,11 +60,15 @@ class _Cursor(NamedTuple):
     task_id: str
     from_ns: int
     tail: int
+    position: int
 
 
 def _cursor(requested: dispatcher.LogPosition, since_ns: int) -> _Cursor:
     return _Cursor(
-        requested.task_id, max(requested.position, since_ns), -1 if requested.position else requested.tail
+        requested.task_id,
+        max(requested.position, since_ns),
+        -1 if requested.position else requested.tail,
+        requested.position,
     )
 
 
@@ -81,21 +94,28 @@ class Logs:
         cursor = _cursor(requested, since_ns)
         end_ns = requested.end or time.time_ns()
         log = self._take(cursor) or _Log(self._engine, container, self._histories, requested.end)
-        lines: list[types.LogLine] = []
+        answer = dispatcher.LogAnswer()
         position, left = requested.position, limits.max_bytes
         try:
             while True:
                 raw, more = await log.read(cursor, ended=ended, limits=Limits(left, limits.until))
-                left -= len(raw) - len(log.rest)
+                left -= (size := len(raw) - len(log.rest))
                 new, rest = await self._threads.run(read_lines, requested.task_id, raw, ended=log.at_end)
                 log.rest = b"" if log.at_end else rest
-                lines += new
+                if log.may_skip(cursor, new, size):
+                    log.restart()
+                    more = True
+                    break
+                if new and not log.has_lines:
+                    log.has_lines = True
+                    answer.gaps.extend(await log.gaps_before(cursor, new, limits.until + _CHECK_S))
                 position = max([position, *(line.at.ToNanoseconds() + 1 for line in new)])
+                answer.lines.extend(log.unseen(cursor, new))
                 if ended or not log.is_following:
                     break
                 more &= position < end_ns - _QUIET_S * 10**9  # a live response has no end of its own
                 if not more or left <= 0:
-                    log.pause()
+                    log.pause(caught_up=not more)
                     break
         except BaseException:
             log.close()
@@ -103,12 +123,14 @@ class Logs:
         following = dispatcher.LogPosition(
             task_id=requested.task_id,
             position=position,
-            tail=-1 if position else requested.tail,
+            tail=requested.tail if more and not position else -1,
             end=end_ns if more else 0,
             caught_up=not more,
         )
+        answer.next.append(following)
+        answer.more = more
         self._keep(_cursor(following, since_ns), log)
-        return dispatcher.LogAnswer(lines=lines, next=[following], more=more)
+        return answer
 
     def close(self, task_id: str | None = None) -> None:
         """Close the open streams of one task, or of all. Their readers' positions stay valid."""
@@ -148,6 +170,14 @@ class _Log:
         self._response: ClientResponse | None = None
         self._paused: asyncio.Transport | None = None
         self._live = self._finished = False
+        self._is_response_live = self._overlaps = False
+        """The kind of the latest response, and whether it is still at lines that the reader has."""
+        self._limit: LogLimit | None = None
+        self._has_read_limit = False
+        self._lag_bytes = 0
+        """The bytes of the live response since the reader last caught up."""
+        self.has_lines = False
+        """True once the latest response has returned a line."""
         self.rest = b""
         """Bytes that were read from the engine but not yet returned as lines."""
 
@@ -189,15 +219,80 @@ class _Log:
             raise ClientError("the container engine sent malformed log data")
         return b"".join(parts), not self._finished
 
-    async def _request(self, cursor: _Cursor, until: float) -> bool:
-        """Request the log from the engine. Return False if the response has not begun by `until`."""
+    def may_skip(self, cursor: _Cursor, lines: Sequence[types.LogLine], size: int) -> bool:
+        """Count `size` bytes just read, and report whether a live response may have skipped lines."""
+        if not self._is_response_live:
+            return False
+        if lines and not self.has_lines and lines[0].at.ToNanoseconds() >= cursor.from_ns:
+            return True
+        self._lag_bytes += size
+        return self._limit is not None and self._lag_bytes > self._limit.file_bytes // 4
+
+    def restart(self) -> None:
+        """Give up the live response. The next read requests a history."""
+        self.close()
+        self._live = self._finished = False
+        self.rest = b""
+
+    def unseen(self, cursor: _Cursor, lines: list[types.LogLine]) -> list[types.LogLine]:
+        """Return `lines` without those that were requested only to find the reader's place."""
+        if cursor.tail == 0:
+            return []
+        if self._overlaps:
+            lines = list(dropwhile(lambda line: line.at.ToNanoseconds() < cursor.from_ns, lines))
+            self._overlaps = not lines
+        return lines
+
+    async def gaps_before(
+        self, cursor: _Cursor, lines: Sequence[types.LogLine], until: float
+    ) -> list[types.LogGap]:
+        """Return what rotation has taken from the reader before `lines`, the first of a response."""
+        first = lines[0].at
+        if not self._is_response_live and 0 <= cursor.tail <= len(lines):
+            return []
+        async with asyncio.timeout_at(until):
+            if not self._has_read_limit:
+                self._limit, self._has_read_limit = await read_limit(self._engine, self._container), True
+            if self._limit is None or first.ToNanoseconds() < cursor.from_ns:
+                return []
+            if not (cursor.position or await self._limit.may_be_reached(self._engine)):
+                return []
+            is_selection = cursor.from_ns or cursor.tail >= 0
+            if is_selection and await self._oldest_ns() < first.ToNanoseconds():
+                return []
+        cause = types.LOG_GAP_CAUSE_ROTATED if cursor.position else types.LOG_GAP_CAUSE_MAYBE_ROTATED
+        return [types.LogGap(task_ids=[cursor.task_id], cause=cause, before=first)]
+
+    async def _oldest_ns(self) -> float:
+        """Return the time of the oldest line that the engine has."""
         parameters = {
             "stdout": 1,
             "stderr": 1,
             "timestamps": 1,
-            "since": _engine_time(cursor.from_ns),
+            "since": _engine_time(0),
+            "follow": 0,
+            "tail": "all",
+        }
+        response = await self._engine.stream(f"containers/{self._container}/logs", parameters)
+        with closing(response):
+            raw = b""
+            while data := await response.content.read(1024):
+                raw += data
+                if lines := read_lines("", raw, ended=False)[0]:
+                    return lines[0].at.ToNanoseconds()
+        return math.inf
+
+    async def _request(self, cursor: _Cursor, until: float) -> bool:
+        """Request the log from the engine. Return False if the response has not begun by `until`."""
+        # Both kinds begin with the reader's last line, if it has one. A tail of 0 needs one for its position.
+        since_ns = cursor.position - 1 if cursor.position else 0 if self._live else cursor.from_ns
+        parameters = {
+            "stdout": 1,
+            "stderr": 1,
+            "timestamps": 1,
+            "since": _engine_time(since_ns),
             "follow": int(self._live),
-            "tail": _LAST_LINES if self._live else cursor.tail if cursor.tail >= 0 else "all",
+            "tail": _LAST_LINES if self._live else max(cursor.tail, 1) if cursor.tail >= 0 else "all",
         }
         if self._until_ns:
             parameters["until"] = _engine_time(self._until_ns)
@@ -214,6 +309,7 @@ class _Log:
                     raise
         except TimeoutError:
             return False
+        self._is_response_live, self._overlaps, self.has_lines, self._lag_bytes = self._live, True, False, 0
         return True
 
     async def _next(self, max_bytes: int, until: float) -> bytes | None:
@@ -225,8 +321,10 @@ class _Log:
         except TimeoutError:
             return None
 
-    def pause(self) -> None:
+    def pause(self, *, caught_up: bool) -> None:
         """Let lines collect in the socket until the next read. Otherwise each would wake the event loop."""
+        if caught_up:
+            self._lag_bytes = 0
         connection = self._response.connection if self._response is not None else None
         if connection is not None and connection.transport is not None and connection.transport.is_reading():
             self._paused = connection.transport
