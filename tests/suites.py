@@ -39,6 +39,7 @@ leaves to `test-extended`."""
 _PLAIN_UNITS: Final = "-root -extended -explore"
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
 _STOCK: Final = "e2e/test_stock_kernel_lab.py"
+_LOCKDOWN: Final = f"{_STOCK}::test_worker_restarts_without_loss_in_lockdown"  # the rotation simulation
 _DOCKER: Final = "e2e/test_docker_client.py"
 _WITHOUT_TRAEFIK: Final = "-tools/test_traefik.py -tools/test_with_tasks.py"
 # The tests of the modules in core/compile.py.
@@ -190,7 +191,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             ),
             Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
             Part("datapath", f"attack faults/hitless kernel faults/kills {without(_NIGHTLY_E2E)}", "-kernel"),
-            Part("qemu", _STOCK, "kernel", lab_kernel="qemu"),
+            Part("qemu", f"{_STOCK} -{_LOCKDOWN}", "kernel", lab_kernel="qemu"),
             Part("programs", f"engine kv parity tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
             Part("root", "unit", "root -extended", options=_PATIENT),
             Part("costly", _COSTLY_UNITS, _PLAIN_UNITS, labs=0, niceness=4, options=_PATIENT),
@@ -214,6 +215,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             # firewalld needs inet nftables, which user-mode-linux lacks.
             Part("nightly-firewalls-esp", _HOST_PROGRAMS, "kernel", lab_kernel="qemu"),
             Part("nightly-wireguard", _WIREGUARD, "kernel", lab_kernel="qemu"),
+            Part("nightly-lockdown", _LOCKDOWN, "kernel", lab_kernel="qemu"),
             Part("nightly-firewalls", _HOST_PROGRAMS, "-kernel"),
             Part("nightly-consul", "kv", options="-k consul"),  # the real one; test-extended has a double
             Part("nightly-faults", _NIGHTLY_FAULTS),

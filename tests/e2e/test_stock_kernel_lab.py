@@ -1,11 +1,16 @@
 """The data path of a real host: ESP together with nftables, which user-mode-linux lacks."""
 
 import re
+import subprocess
+import time
+from itertools import islice
+from pathlib import Path
 
 import pytest
-from tests.e2e.labs import PatientSwarm, address
+from tests.e2e.labs import PatientSwarm, address, sandbox_namespace
 from tests.support.waiting import eventually
 
+from swarmnet.cli.lab import qemu
 from swarmnet.lab import running
 
 pytestmark = pytest.mark.kernel
@@ -63,3 +68,37 @@ def test_policy_passes_only_the_allowed_port(swarm, policy):
     eventually(lambda: answers(swarm, "web", server, 81), "the other port is open")
     eventually(lambda: answers(swarm, "client", server, 80), "the allowed port answers")
     assert not answers(swarm, "client", server, 81)
+
+
+def lock_down(folder):
+    """Do what lockdown=confidentiality does. Only a reboot ends it."""
+    assert qemu._KERNEL_OPTIONS in Path("/proc/cmdline").read_text(), "run this in a lab's qemu"
+    script = 'mount -t securityfs none "$0" && { grep -F "[$1]" "$0/lockdown" || echo $1 >"$0/lockdown"; }'
+    subprocess.run(["unshare", "--mount", "sh", "-c", script, folder, "confidentiality"], check=True)
+
+
+def test_worker_restarts_without_loss_in_lockdown(swarm, tmp_path):
+    """Runs last, because the kernel stays locked."""
+    lock_down(tmp_path)
+    swarm.ask("network update --policy off net")
+    swarm.ask("key rotate")
+    (client,), (web,) = swarm.running_tasks("client"), swarm.running_tasks("web")
+
+    def sas():
+        listed = swarm.lab.run("w1", ["ip", "-s", "xfrm", "state"]).stdout
+        assert set(re.findall(r"aead \S+ (\S+)", listed)) == {f"0x{'00' * 36}"}
+        return set(re.findall(r"spi (0x\w+).*?add (\S+ \S+)", listed, re.DOTALL))
+
+    eventually(lambda: swarm.reaches(client, web), "the policy is off")
+    before, argv = sas(), ["sh", "-c", f"ping -i 0.1 {address(web)} & read _; kill $!"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with swarm.lab.popen("w1", argv, namespace=sandbox_namespace(client), **pipes) as ping:
+        replies = (int(found[1]) for line in ping.stdout if (found := re.search(r"seq=(\d+) ttl", line)))
+        assert next(replies) == 1
+        started = time.monotonic()
+        swarm.lab.stop("w1")
+        swarm.lab.start("w1")
+        swarm.ask("service create --name later --network net --constraint node.hostname==w1 host sleep 1d")
+        sent = range(2, int((time.monotonic() - started) * 10) + 5)
+        assert list(islice(replies, len(sent))) == list(sent)
+    assert set() < sas() <= before  # the rotation may have retired the older ones

@@ -465,7 +465,7 @@ def test_foreign_sas_and_policies_are_neither_changed_nor_adopted(lab: Lab) -> N
 
     def theirs() -> set[bytes]:
         """Return the selectors of the VPN's objects, identified by their port."""
-        dumps = (netlink.dump(xfrm.GET_SA, bytes(24)), netlink.dump(xfrm.GET_POLICY, bytes(64)))
+        dumps = (netlink.dump(xfrm.GET_SA, b""), netlink.dump(xfrm.GET_POLICY, bytes(64)))
         selectors = (bytes(each[:56]) for dump in dumps for each in dump)
         return {each for each in selectors if each[32:34] == (500).to_bytes(2, "big")}
 

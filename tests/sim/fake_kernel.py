@@ -28,6 +28,7 @@ _POLICY_BYTES: Final = 168
 _DIRECTION_AT: Final = 160
 _MTU: Final = 1500
 _AEAD: Final = 18
+_KEY_AT: Final = 72
 _REPLAY_ESN: Final = 23
 
 
@@ -41,6 +42,11 @@ def _sa_of(body: bytes) -> Sa | None:
 @lru_cache(maxsize=1024)
 def _policy_of(body: bytes) -> Policy | None:
     return xfrm.read_policy(memoryview(body))
+
+
+def _redacted(sa: bytearray) -> bytearray:
+    key = bytes(attributes(memoryview(sa)[xfrm.SA_INFO_BYTES :])[_AEAD][_KEY_AT:])
+    return sa.replace(key, bytes(len(key)))
 
 
 def _advance_sequence(sa: bytearray, packets: int, used: dict[bytes, list[range]]) -> None:
@@ -64,6 +70,7 @@ class FakeKernel:
     """The kernel state that survives a worker's process. `wipe` simulates a reboot."""
 
     before: Callable[[str], None] = lambda what: None
+    in_lockdown: bool = False
     sas: dict[tuple[bytes, bytes], bytearray] = field(default_factory=dict)
     _put: dict[tuple[bytes, bytes], bytes] = field(default_factory=dict)
     """The same SAs as they were installed, without their advanced sequence numbers."""
@@ -98,10 +105,10 @@ class FakeKernel:
         return [self._apply(message) for message in messages]
 
     def dump(self, kind: int, body: bytes) -> list[memoryview]:
-        bodies: Iterable[bytes | bytearray] = (
-            self.sas.values() if kind == xfrm.GET_SA else self.policies.values()
-        )
-        return [memoryview(each) for each in bodies]
+        if kind != xfrm.GET_SA:
+            return [memoryview(each) for each in self.policies.values()]
+        assert not body, "the kernel would log the bytes as leftover"
+        return [memoryview(_redacted(each) if self.in_lockdown else each) for each in self.sas.values()]
 
     def ask(self, kind: int, body: bytes) -> list[memoryview]:
         """Return the SA with the id in `body`."""

@@ -6,6 +6,7 @@ A failing run prints its seed, and `make sim-rotation SEED=<seed>` reproduces it
 from __future__ import annotations
 
 import gc
+import json
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -14,6 +15,8 @@ from typing import Any
 import pytest
 import structlog
 from tests.sim import rotation_scenarios as scenarios
+from tests.sim import rotation_worker
+from tests.sim.fake_kernel import FakeKernel
 from tests.sim.rotation_world import NET, World
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -82,6 +85,46 @@ async def test_rotation_survives_a_kill_at_any_kernel_change(name: str, then: li
             for changes in range(scenarios.LONGEST_STEP):
                 after = [(each[0], name) if len(each) > 1 else each for each in then]
                 await scenarios.interrupted(SCRIPT, at, [("kill in", name, str(changes)), *after])
+
+
+@pytest.fixture
+def lockdown(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rotation_worker, "FakeKernel", partial(FakeKernel, in_lockdown=True))
+
+
+@pytest.mark.usefixtures("lockdown")
+async def test_restart_in_lockdown_keeps_every_sa_at_any_step() -> None:
+    async with scenarios.world(TWO) as world:
+        kernel = world.workers["w1"].kernel
+        for event in SCRIPT:
+            await scenarios.apply_event(world, event)
+            before = dict(kernel.sas)
+            for each in ("restart", "w1"), ("register", "w1"), ("exchange", "w1"):
+                await scenarios.apply_event(world, each)
+            assert all(kernel.sas.get(id_, sa) is sa for id_, sa in before.items())
+            assert world.has_tunnel(*TWO)
+        await world.settles()
+        assert world.current() == 2
+
+
+@pytest.mark.usefixtures("lockdown")
+@pytest.mark.parametrize("changes", range(6))
+async def test_kill_in_lockdown_while_a_peers_new_key_replaces_sas(changes: int) -> None:
+    new_key = [("lose key", "w2"), ("register", "w2"), ("exchange", "w2"), ("plan",), ("push", "w1")]
+    await scenarios.interrupted([*new_key, ("kill in", "w1", str(changes))], 0, [])
+
+
+@pytest.mark.usefixtures("lockdown")
+async def test_upgrade_in_lockdown_keeps_the_tunnel_and_rotates_once() -> None:
+    async with scenarios.world(TWO) as world:
+        file = world.workers["w1"]._folder / "run/ledger.json"
+        file.write_text(json.dumps(json.loads(file.read_text())[:5]))  # as 0.8.0 wrote it
+        epochs = []
+        for _ in range(2):
+            await scenarios.apply_event(world, ("restart", "w1"))
+            await world.settles()
+            epochs.append(world.current())
+        assert epochs == [2, 2]
 
 
 _SILENCE = [("breaks", "w2"), ("silent", "w2"), ("orphan", "w2")]

@@ -14,13 +14,13 @@ from tests.support.power import Power
 from tests.unit.datapath_cases import desired, network
 
 from swarmnet.core.network.datapath.layout import Layout, layout
-from swarmnet.core.network.datapath.xfrm import KeySource, Sa
+from swarmnet.core.network.datapath.xfrm import KeySource, Sa, fingerprint
 from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.system import libc
 from swarmnet.worker.network.ipsec import ledger as ledger_module
-from swarmnet.worker.network.ipsec.ledger import Count, Ledger
+from swarmnet.worker.network.ipsec.ledger import HIDDEN, Count, Ledger
 from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
 from swarmnet.worker.network.report import NetworkReport, report
 
@@ -181,6 +181,51 @@ def test_one_missing_sa_is_no_flush(node: Node) -> None:
     node.ledger().detect_flush([INBOUND[0]])
     assert not node.ledger().lost(INBOUND[0])
     assert node.trusts(1, KeySource.SHARED)
+
+
+def hidden(*sas: Sa) -> list[Sa]:
+    """Return the SAs as a kernel in lockdown lists them."""
+    return [replace(sa, fingerprint=fingerprint(bytes(36))) for sa in sas]
+
+
+def test_hidden_keys_are_recognised_only_by_their_records(node: Node) -> None:
+    node.begins(OUTBOUND[0])
+    found = node.ledger().recognise(hidden(OUTBOUND[0], INBOUND[0]))
+    assert found == [OUTBOUND[0], *hidden(INBOUND[0])]
+
+
+def test_keys_that_were_visible_are_recognised_after_a_lockdown(node: Node) -> None:
+    assert node.ledger().recognise(OUTBOUND) == OUTBOUND
+    assert node.ledger().recognise(hidden(*OUTBOUND)) == OUTBOUND
+
+
+@pytest.mark.parametrize("former", ["known", HIDDEN])
+def test_replaced_sa_has_its_former_key_until_the_kernel_confirms(node: Node, former: str) -> None:
+    old, new = replace(OUTBOUND[0], fingerprint=former), OUTBOUND[0]
+    node.ledger().recognise([old])
+    node.begins(new)
+    assert node.ledger().recognise(hidden(new)) == [old]
+    node.ledger().confirm([new])
+    assert node.ledger().recognise(hidden(new)) == [new]
+
+
+def test_ledger_of_0_8_0_keeps_its_counts(node: Node) -> None:
+    node.begins(INBOUND[0])
+    node.ledger().end({INBOUND[0].fingerprint: Count(received=5)})
+    node.file.write_text(json.dumps(json.loads(node.file.read_text())[:5]))
+    assert node.begins(INBOUND[0]) == [5]
+
+
+def test_hidden_keys_of_0_8_0_are_lost_until_the_next_rotation(node: Node) -> None:
+    node.follow((1, Role.CURRENT))
+    node.begins(OUTBOUND[0], INBOUND[0])
+    node.file.write_text(json.dumps(json.loads(node.file.read_text())[:5]))
+    node.ledger().detect_flush(node.ledger().recognise(hidden(OUTBOUND[0], INBOUND[0])))
+    assert min(node.begins(OUTBOUND[0], INBOUND[0])) >= 1 << 62
+    node.ledger().confirm([OUTBOUND[0], INBOUND[0]])
+    node.follow((1, Role.CURRENT), (2, Role.NEXT))
+    node.ledger().detect_flush(node.ledger().recognise(hidden(OUTBOUND[0], INBOUND[0])))
+    assert node.trusts(2, KeySource.SHARED)
 
 
 def test_number_grows_with_each_saved_change(node: Node) -> None:
