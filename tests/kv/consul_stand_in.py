@@ -28,6 +28,7 @@ class Agent:
         self.tokens = tokens
         self.rows: dict[str, Row] = {}
         self.index = 1
+        self.awaited_index = 0
         self.changed = asyncio.Condition()
         self.sessions: dict[str, tuple[float, asyncio.TimerHandle]] = {}
         self.jobs: set[asyncio.Task[None]] = set()
@@ -40,6 +41,7 @@ class Agent:
             headers = {"X-Consul-Index": str(self.index)}
             return web.Response(status=404 if lists else 403, text=_DENIED, headers=headers)
         wait_s = float(request.query.get("wait", f"{_WAIT_S}s").removesuffix("s"))
+        self.awaited_index = after
         async with self.changed:
             try:
                 async with asyncio.timeout(wait_s):

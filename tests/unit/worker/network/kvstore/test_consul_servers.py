@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -14,9 +14,10 @@ from aiohttp.test_utils import TestServer
 from tests.kv.certificates import write_certificates
 from tests.kv.consul_stand_in import Agent, application, routes_of
 from tests.support.timeouts import NEVER_S
-from tests.support.waiting import retry
+from tests.support.waiting import retry, until
 
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
+from swarmnet.worker.network.kvstore.stores import consul
 from swarmnet.worker.network.kvstore.stores.address import Tls, parse
 from swarmnet.worker.network.kvstore.stores.consul import Consul
 from swarmnet.worker.network.kvstore.stores.store import ABSENT
@@ -91,6 +92,30 @@ async def test_lease_moves_to_a_session_on_the_next_agent() -> None:
         assert not await store.keep(lease)
         assert await store.get("present") is None
         await store.close()
+
+
+@pytest.mark.parametrize("is_restored", [False, True], ids=["tombstone expired", "backup restored"])
+async def test_falling_index_is_an_error_only_if_keys_differ(is_restored: bool, monkeypatch) -> None:
+    monkeypatch.setattr(consul, "CHECK_S", 0.05)
+    cluster = Agent()
+    async with TestServer(routes_of(cluster)) as server:
+        store = Consul(parse(f"consul://{server.host}:{server.port}", ()))
+        assert await store.put("p/kept", b"1", expect=ABSENT)
+        assert await store.delete("p/gone", expect=await store.put("p/gone", b"1", expect=ABSENT) or 0)
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(store.close)
+            seen = await stack.enter_async_context(aclosing(store.watch("p/")))
+            await anext(seen)
+            cluster.index = cluster.rows["p/kept"]["ModifyIndex"]
+            if is_restored:
+                cluster.rows.clear()
+                with pytest.raises(Unavailable, match="it has lost changes"):
+                    await anext(seen)
+                return
+            update = asyncio.ensure_future(anext(seen))
+            await until(lambda: update.done() or cluster.awaited_index == cluster.index)
+            assert await store.put("p/new", b"1", expect=ABSENT)
+            assert (await update).entries.keys() == {"p/new"}
 
 
 async def test_root_without_key_usage_is_accepted_on_every_python(
