@@ -109,9 +109,7 @@ class Guard:
     async def allow(self, password: str, rights: tuple[str, ...]) -> None:
         """Give USER exactly these of the MINIMAL rights, and only with this password."""
         if self.kind == "etcd":
-            token = (await ask_etcd(self.url, "auth/authenticate", name="root", password=_ROOT_SECRET))[
-                "token"
-            ]
+            token = await self.etcd_token()
             permission = {"permType": "".join(rights).upper(), **_range("prod/swarmnet")}
             await ask_etcd(self.url, "auth/role/grant", token, name=USER, perm=permission)
             await ask_etcd(self.url, "auth/user/changepw", token, name=USER, password=password)
@@ -130,15 +128,20 @@ class Guard:
             self.stand_in_tokens.clear()
             self.stand_in_tokens[password] = rights
 
+    async def etcd_token(self) -> str:
+        return str(
+            (await ask_etcd(self.url, "auth/authenticate", name="root", password=_ROOT_SECRET))["token"]
+        )
+
     async def ask_consul(self, method: str, path: str, **fields: object) -> Any:
         return await _ask(method, self.url, f"v1/{path}", {"X-Consul-Token": _ROOT_SECRET}, fields or None)
 
 
 @asynccontextmanager
-async def guarded(kind: str, folder: Path) -> AsyncIterator[Guard]:
+async def guarded(kind: str, folder: Path, *etcd_options: str) -> AsyncIterator[Guard]:
     """Run a store on which USER has no rights yet."""
     if kind == "etcd":
-        with configured(kind, folder, "--bcrypt-cost=4") as url:
+        with configured(kind, folder, "--bcrypt-cost=4", *etcd_options) as url:
             await ask_etcd(url, "auth/role/add", name=USER)
             for user in ("root", USER):
                 await ask_etcd(url, "auth/user/add", name=user, password=_ROOT_SECRET)

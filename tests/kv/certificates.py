@@ -9,6 +9,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 
@@ -54,9 +55,16 @@ class Authority:
         root = root.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         self._root = root.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
-    def issue(self, folder: Path, host: str, *, expired: bool = False) -> None:
+    def issue(
+        self,
+        folder: Path,
+        host: str,
+        *,
+        expired: bool = False,
+        key: CertificateIssuerPrivateKeyTypes | None = None,
+    ) -> None:
         """Write the same three files as `write_certificates`."""
-        key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+        key, now = key or ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
         start, end = now - timedelta(days=2), now + timedelta(days=-1 if expired else 1)
         leaf = x509.CertificateBuilder(
             self._name, _common_name("member"), key.public_key(), x509.random_serial_number(), start, end

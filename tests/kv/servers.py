@@ -69,9 +69,13 @@ def started(kind: str, folder: Path, *, tls: Path | None = None) -> Iterator[Ser
 
 @contextmanager
 def configured(kind: str, folder: Path, *options: str) -> Iterator[str]:
-    """Run a plain etcd or real Consul with further command line options, and yield its URL."""
+    """Run a plain etcd or real Consul with further command line options, and yield its URL.
+
+    In an option, `{url}` stands for its HTTP address.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     port = free_port()
+    options = tuple(each.replace("{url}", f"http://{HOST}:{port}") for each in options)
     with _process([*command(kind, folder, HOST, port), *options], folder) as process:
         _wait(process, partial(_accepts, port), folder / "log", _READY[kind])
         yield f"{kind}://{HOST}:{port}"

@@ -9,12 +9,14 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from kazoo.exceptions import NoAuthError
 from structlog.testing import capture_logs
 from tests.kv.administration import MINIMAL, NEW, OLD, USER, Guard, ask_etcd, guarded, zookeeper
 from tests.kv.certificates import Authority
 from tests.kv.host import Host, create
 from tests.kv.servers import HOST, KINDS, configured, running
+from tests.support.ports import free_port
 from tests.support.timeouts import TIMEOUT_S
 from tests.support.waiting import retry, until
 
@@ -151,6 +153,36 @@ async def test_etcd_token_is_renewed_without_an_error(guard: Guard, connect: Ope
     assert all(await asyncio.gather(*(store.put(f"{ROOT}{n}", b"1", expect=ABSENT) for n in range(3))))
 
 
+@pytest.mark.parametrize("with_certificate", [False, True])
+async def test_etcd_authentication_is_turned_on_and_off_without_an_error(
+    connect: Open, tmp_path: Path, with_certificate: bool
+) -> None:
+    """Without a token, etcd takes the certificate's name for the user."""
+    Authority().issue(tls := tmp_path / "tls", HOST)
+    secured = f"{HOST}:{free_port()}"
+    files = {"trusted-ca-file": "root", "cert-file": "certificate", "key-file": "key"}
+    options = [f"--{option}={tls}/{name}.pem" for option, name in files.items()]
+    options += ["--client-cert-auth", f"--listen-client-urls={{url}},https://{secured}"]
+    async with guarded("etcd", tmp_path / "server", *options) as guard:
+        await guard.allow(OLD, MINIMAL["etcd"])
+        await ask_etcd(guard.url, "auth/disable", await guard.etcd_token())
+        own = login(tmp_path / "password", OLD)
+        store = (
+            connect(f"etcd://{secured}", *own, *tls_options(tls))
+            if with_certificate
+            else connect(guard.url, *own)
+        )
+        lease = await store.grant(TIMEOUT_S)
+        async with aclosing(store.watch("prod/swarmnet/watched/")) as seen:
+            await anext(seen)
+            for number, change in enumerate(("enable", "disable", "enable")):
+                await ask_etcd(guard.url, f"auth/{change}", await guard.etcd_token() if number == 1 else "")
+                assert await store.put(key := f"prod/swarmnet/watched/{number}", b"1", expect=ABSENT)
+                assert key in (await anext(seen)).entries
+                assert await store.keep(lease)
+                await use_everything(store)
+
+
 @pytest.mark.parametrize("guard", ["consul"], indirect=True)
 async def test_keys_that_consul_hides_do_not_look_deleted(
     guard: Guard, connect: Open, tmp_path: Path
@@ -257,3 +289,19 @@ async def test_expired_server_certificate_is_named(kind: str, connect: Open, tmp
         error = await refusal_of(connect(url, *tls_options(tmp_path / "own")))
 
     assert f"server {url.partition('://')[2]}, or of its CA, has expired" in error
+
+
+@pytest.mark.parametrize("kind", ["Ed25519", "ECDSA P-521"])
+@pytest.mark.parametrize("side", ["own", "theirs"])
+async def test_key_type_that_grpc_lacks_is_named(kind: str, side: str, connect: Open, tmp_path: Path) -> None:
+    authority = Authority()
+    key = (
+        ed25519.Ed25519PrivateKey.generate() if kind == "Ed25519" else ec.generate_private_key(ec.SECP521R1())
+    )
+    for each in ("own", "theirs"):
+        authority.issue(tmp_path / each, HOST, key=key if each == side else None)
+    with running("etcd", tmp_path / "etcd", tls=tmp_path / "theirs") as url:
+        error = await refusal_of(connect(url, *tls_options(tmp_path / "own")))
+
+    holder = f"{tmp_path}/own/certificate.pem" if side == "own" else f"server {url.partition('://')[2]}"
+    assert f"{holder} has an {kind} key" in error

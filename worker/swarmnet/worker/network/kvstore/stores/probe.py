@@ -36,6 +36,8 @@ class Server(NamedTuple):
     host: str
     port: int
     ip: str
+    certificate: bytes = b""
+    """Its TLS certificate, in DER."""
 
 
 async def find_server(
@@ -93,6 +95,8 @@ async def _greet(address: StoreAddress, server: Server, tls: LoadedTls | None) -
         try:
             writer.write(_GREETINGS[address.kind])
             await reader.readexactly(1)
+            if secured := writer.get_extra_info("ssl_object"):
+                server = server._replace(certificate=secured.getpeercert(binary_form=True))
         finally:
             writer.transport.abort()
     except (OSError, asyncio.IncompleteReadError) as error:

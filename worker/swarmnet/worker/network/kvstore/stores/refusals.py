@@ -60,6 +60,13 @@ def own_certificate_rejected(address: StoreAddress, alert: str) -> Refusal:
     )
 
 
+def unsupported_key(certificate: str, kind: str) -> Refusal:
+    return Refusal(
+        f"cannot use TLS with etcd: {certificate} has an {kind} key, which is not supported",
+        hint=f"Issue it again with an RSA, ECDSA P-256 or ECDSA P-384 key. {NO_RESTART}",
+    )
+
+
 def server_certificate_expired(server: str) -> Refusal:
     return Refusal(
         f"the certificate of the cluster store's server {server}, or of its CA, has expired",
