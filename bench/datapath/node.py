@@ -334,7 +334,7 @@ async def measure(folder: Path, peer_count: int, endpoints: int) -> dict[str, li
     capability = await node.datapath.start()
     if not capability.esp:
         sys.exit(f"this kernel cannot encrypt: {capability.reason}")
-    await node.datapath.prepare()  # as a worker does before its first task
+    await node.datapath.prepare(store=())  # as a worker does before its first task
     await node.gossip.start()
     node.gossip.set_epochs(current(managers, GOSSIP_SCOPE))
     server = await join(node.gossip, others, peers, table(managers, peers, endpoints))

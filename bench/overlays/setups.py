@@ -69,7 +69,7 @@ def swarmnet(pair: Pair, *, encap: bool = False, networks: int = 1, rules: int =
     for task in tasks:
         host = task.host
         if host.capability is None:
-            host.start().run(host.datapath.prepare())
+            host.start().run(host.datapath.prepare(store=()))
         state = state_of(host, tasks, policy, encrypted=True)
         (used,) = state.networks
         older = []

@@ -39,6 +39,16 @@ def test_processes_on_two_hosts_communicate_over_store_network(hosts: Hosts, web
     assert f"network blue id {network['Id']} has active endpoints" in refused.stderr
 
 
+def test_only_a_process_on_an_open_network_reaches_the_store(hosts: Hosts, web: tuple[int, str]) -> None:
+    def reaches(network: str) -> bool:
+        connect = ("busybox", "nc", "-w", "5", hosts.lab.host(STORE).address, "2379", "-e", "true")
+        return hosts.run("h1", "run", "--network", network, "host", *connect).returncode == 0
+
+    hosts.ok("h1", "network", "create", "--opt", "open-egress", "open")
+    assert (reaches("open"), reaches("blue")) == (True, False)
+    eventually(lambda: hosts.run("h1", "network", "rm", "open").returncode == 0, "its endpoint is gone")
+
+
 def test_attach_fails_for_process_in_host_network_namespace(hosts: Hosts, web: tuple[int, str]) -> None:
     refused = hosts.run(
         "h2", "attach", (hosts.lab.folder / "pids/h2").read_text().strip(), "--network", "blue"

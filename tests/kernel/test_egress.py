@@ -6,6 +6,9 @@ import socket
 import subprocess
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
+from ipaddress import ip_network
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -28,7 +31,7 @@ from tests.kernel.test_published_ports import publishing
 from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort
-from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
+from swarmnet.core.network.datapath.desired import Desired, StoreServer, network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.nat.egress import egress_rules
 from swarmnet.worker.network.datapath.datapath import Datapath
@@ -172,7 +175,7 @@ def test_hosts_own_rule_relays_within_one_link(lab: Lab, where: str) -> None:
     run(outside, "ip", "route", "add", f"{two.address}/32", "via", one.address)
     for each in ("eth0.forwarding=1", "eth0.send_redirects=0", "all.send_redirects=0"):
         run(one, "sysctl", f"net.ipv4.conf.{each}")
-    one.run(Nftables(egress_rules(["172.18.0.0/16"], ["eth0"])).install())
+    one.run(Nftables(egress_rules(["172.18.0.0/16"], ["eth0"], store=())).install())
     one.restart()
     one.apply(with_egress(one))
     with server(two) as far, outside.udp() as near:
@@ -368,6 +371,48 @@ def test_container_keeps_its_connections_when_it_joins_and_leaves_an_open_networ
         box.apply()
         assert box.apply(FRONT, BACK).egress["box"] == address
         assert reaches_daemons() == {False}
+
+
+@pytest.mark.parametrize("kernel", ["this", pytest.param("esp", marks=pytest.mark.kernel)])
+def test_store_is_closed_without_open_egress(lab: Lab, kernel: str) -> None:
+    """In user-mode-linux, the isolation rules are in iptables."""
+    box, outside = Box(lab), lab.bare("x")
+    host, published = box.host, "192.0.2.1"
+    for number, each in enumerate((host, outside, outside), 1):
+        run(each, "sysctl", "-qw", "net.ipv6.conf.eth0.disable_ipv6=0")
+        run(each, "ip", "address", "add", f"fd00:9::{number}/64", "dev", "eth0", "nodad")
+    # As Docker does for a store in a container.
+    to_store = f"-t nat -A PREROUTING -p tcp -d {published} -j DNAT --to-destination {outside.address}:4001"
+    run(host, "iptables-legacy" if kernel == "esp" else "iptables", *to_store.split())
+    own = box.apply(FRONT, BACK).egress["box"][0]
+    gateway = str(ip_network(f"{own}/16", strict=False)[1])
+    closed = {(outside.address, 2379), ("fd00:9::2", 2379), (published, 2379), (host.address, 8500)}
+    box.store = tuple(StoreServer(*each) for each in (*closed, ("", 8500)))
+    closed.add((gateway, 8500))
+    others = {(outside.address, 8500), ("fd00:9::3", 2379), (host.address, 2379), (gateway, 2379)}
+
+    def reached() -> set[tuple[str, int]]:
+        with lab.namespaces.entered("box"):
+            clients = {
+                e: socket.socket(socket.AF_INET6 if ":" in e[0] else socket.AF_INET) for e in closed | others
+            }
+        for client in clients.values():
+            client.settimeout(TIMEOUT_S)
+        return {address for address, client in clients.items() if connects(client, address)}
+
+    with ExitStack() as stack:
+        for each, port in product((host, outside), (2379, 4001, 8500)):
+            listen = partial(socket.create_server, ("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+            stack.enter_context(each.here(listen))
+        for is_open in (True, False):
+            box.apply(FRONT, BACK, open_egress=is_open)
+            assert (reached(), box.repairs()) == (others | closed if is_open else others, {})
+        host.restart()
+        host.run(host.datapath.prepare(store=box.store))
+        assert reached() == others
+        box.store = ()
+        box.apply(FRONT, BACK)
+        assert reached() == others | closed
 
 
 def test_installed_egress_rules_need_no_repair(hosts: tuple[Host, Host, Host]) -> None:

@@ -97,7 +97,11 @@ def test_rule_sets_do_not_disturb_each_other(host: Host) -> None:
 
 @pytest.mark.parametrize(
     "ours",
-    [GUARD, isolation_rules(["172.18.0.0/16"]), port_rules([PortForward("tcp", 80, "172.18.0.2", 80)], [])],
+    [
+        GUARD,
+        isolation_rules(["172.18.0.0/16"], store=()),
+        port_rules([PortForward("tcp", 80, "172.18.0.2", 80)], []),
+    ],
     ids=lambda ours: ours.name,
 )
 def test_chains_persist_while_their_rules_are_replaced(host: Host, ours: RuleSet) -> None:
@@ -142,7 +146,7 @@ def test_upgrade_replaces_the_untagged_rules_of_0_1_0(host: Host) -> None:
     transit = "-A FORWARD -i eth0 -o eth0 -m comment --comment sn-egress -j DROP"
     run(host, "iptables", *transit.split())
     host.restart()
-    host.run(host.datapath.prepare())
+    host.run(host.datapath.prepare(store=()))
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
     assert sorted(rules(host)) == sorted(ours)
 
@@ -151,7 +155,7 @@ def test_upgrade_moves_the_conntrack_quota_out_of_the_way_of_tunnel_packets(host
     host.run(Iptables(conntrack_quota(["172.18.0.0/16"], 65536), "iptables").install())
     assert "swarmnet-flows" in run(host, "iptables-save")
     host.restart()
-    host.run(host.datapath.prepare())
+    host.run(host.datapath.prepare(store=()))
     assert "swarmnet-flows" not in run(host, "iptables-save")
     hooks = re.findall(r"type \w+ hook", run(host, "nft", "list", "table", "inet", "swarmnet-flows"))
     assert hooks == ["type nat hook"]
@@ -167,7 +171,7 @@ def chains_of_tunnel_packets(host: Host) -> set[str]:
 
 
 def test_upgrade_leaves_tunnel_packets_only_the_isolation_chains(host: Host) -> None:
-    for each in (replace(ACCEPT_IPSEC, on_demand=False), egress_rules(["172.18.0.0/16"])):
+    for each in (replace(ACCEPT_IPSEC, on_demand=False), egress_rules(["172.18.0.0/16"], store=())):
         host.run(Iptables(each, "iptables").install())
     limits = dict.fromkeys((4, 6), Reassembly(4 << 20, 30))
     host.run(Nftables(fragment_quota(limits, on_bridge=False)).install())

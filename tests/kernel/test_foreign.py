@@ -14,7 +14,12 @@ from tests.kernel.hosts import TASK_PORT, Lab, desired, exchange
 from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort
-from swarmnet.core.network.datapath.desired import DesiredSandbox, ForeignNamespace, LocalEndpoint
+from swarmnet.core.network.datapath.desired import (
+    DesiredSandbox,
+    ForeignNamespace,
+    LocalEndpoint,
+    StoreServer,
+)
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.firewall import libnftables, xtables
 from swarmnet.worker.network.overlay.foreign import create_spare
@@ -42,6 +47,7 @@ class Box:
         self.networks, self.mtu = list(SUBNETS), 0
         self.task_ports: tuple[HostPort, ...] = ()
         self.has_resolver_aliases = False
+        self.store: tuple[StoreServer, ...] = ()
         self.start("box")
 
     def start(self, name: str) -> None:
@@ -68,7 +74,7 @@ class Box:
             **options,
         )
         sandboxes = (task, box) if endpoints else (task,)
-        report = self.host.apply(replace(base, networks=networks, sandboxes=sandboxes))
+        report = self.host.apply(replace(base, networks=networks, sandboxes=sandboxes, store=self.store))
         assert report.sandboxes == {}
         return report
 
@@ -292,6 +298,34 @@ def test_dockers_gateway_bridge_is_restricted_and_repaired(
     assert open_ports(box) == {8080}
     box.apply()
     assert open_ports(box) == {7946, 8080}
+
+
+@pytest.mark.parametrize("firewall", ["nftables", pytest.param("iptables", marks=pytest.mark.kernel)])
+def test_store_is_closed_through_dockers_gateway_bridge(
+    box: Box, monkeypatch: pytest.MonkeyPatch, firewall: str
+) -> None:
+    own = add_gateway_bridge(box)
+    box.sh("ip addr add 192.0.2.1/32 dev lo; ip addr add 192.0.2.2/32 dev lo", "w1")
+    box.sh("ip route add default via 192.168.78.1")
+    box.apply()
+    if firewall == "iptables":
+        monkeypatch.setattr(libnftables, "run", refuse)
+
+    def reached() -> set[str]:
+        found = set()
+        for address in ("192.168.78.1", "192.0.2.1", "192.0.2.2"):
+            with box.lab.namespaces.entered("box"), suppress(ConnectionRefusedError, TimeoutError):
+                socket.create_connection((address, 2379), 0.5).close()  # the fallback drops
+                found.add(address)
+        return found
+
+    with box.host.here(lambda: socket.create_server(("", 2379))):
+        for closed, others in ("192.0.2.1", {"192.168.78.1", "192.0.2.2"}), ("", {"192.0.2.1", "192.0.2.2"}):
+            box.store = (StoreServer(closed, 2379),)
+            box.apply(own, egress=False)
+            assert reached() == others
+        box.apply(own, egress=False, open_egress=True)
+        assert len(reached()) == 3
 
 
 def test_a_container_is_refused_and_cut_off_without_its_restrictions(box: Box) -> None:

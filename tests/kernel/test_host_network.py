@@ -102,11 +102,11 @@ def test_chosen_vxlan_port_carries_traffic_and_is_closed_to_tasks(lab: Lab) -> N
 
     one, two, outside = lab.host("w1"), lab.host("w2"), lab.bare("x")
     for host, other in ((one, two), (two, one)):
-        host.run(host.datapath.prepare())
+        host.run(host.datapath.prepare(store=()))
         assert host.apply(moved(with_egress(host, other))).sandboxes == {}
     assert one.run(one.datapath.reconcile()).repairs == {}
     one.restart()
-    one.run(one.datapath.prepare())
+    one.run(one.datapath.prepare(store=()))
     assert "dport 7789 drop" in run(one, "nft", "list", "table", "inet", "swarmnet-isolation")
     with one.task_socket(task_id(one)) as near, two.task_socket(task_id(two)) as far:
         assert exchange(near, far, task_ip(two)) == b"hello back"

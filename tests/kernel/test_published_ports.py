@@ -431,7 +431,7 @@ TIME_WAIT = HALF_CLOSED.with_name("nf_conntrack_tcp_timeout_time_wait")
 def test_only_half_closed_connections_of_tasks_may_stay_idle(hosts, path) -> None:
     """The default conntrack timeout is one minute."""
     one, two, outside = hosts
-    one.run(one.datapath.prepare())
+    one.run(one.datapath.prepare(store=()))
     published = 8081 if path == "another program" else 8080
     assert one.apply(publishing(one, two, HostPort("tcp", published, 80))).unpublished == {}
     listen = partial(socket.create_server, ("", 8080))
@@ -465,7 +465,7 @@ def test_kernel_without_timeout_policies_gets_the_sysctl_instead(hosts, monkeypa
     with monkeypatch.context() as patch:
         patch.setattr(quotas, "_UDP_TIMEOUT", "ct timeout unsupported")
         if end == "upgrade":  # only a worker that starts outside a swarm prepares
-            one.run(one.datapath.prepare())
+            one.run(one.datapath.prepare(store=()))
         one.apply(publishing(one, two, HostPort("tcp", 8080, 80)))
         one.here(lambda: HALF_CLOSED.write_text("60"))
         assert "close_wait restored" in one.run(one.datapath.reconcile()).repairs[""]

@@ -247,7 +247,7 @@ class Scene:
             "shop": sandbox_name(task_id(host, SHOP)),
             "db": sandbox_name(db.id),
         }
-        host.run(host.datapath.prepare())
+        host.run(host.datapath.prepare(store=()))
         assert host.apply(self.state).sandboxes == {}
         assert self.check() == {}
 
@@ -273,7 +273,7 @@ class Scene:
         self.host.datapath = self.host.new_datapath()
 
     def start(self) -> None:
-        self.host.start().run(self.host.datapath.prepare())
+        self.host.start().run(self.host.datapath.prepare(store=()))
 
 
 @pytest.mark.parametrize("stopped", [False, True], ids=["running", "stopped"])

@@ -130,3 +130,14 @@ async def test_zookeeper_follower_serves_no_read_without_its_leader(
     answers = await asyncio.gather(getter.get("x/a"), scanner.scan("x/"), return_exceptions=True)
 
     assert all(isinstance(each, Unavailable) for each in answers), answers
+
+
+async def test_one_server_names_all_members(servers: list[Server], stack: AsyncExitStack) -> None:
+    with pytest.MonkeyPatch.context() as patch:  # they all run on loopback
+        patch.setattr("swarmnet.worker.network.kvstore.stores.store._locates_member", lambda _: True)
+        first, *_ = await leader_first(servers)
+        found = await retry(client(stack, first).members, Unavailable)
+    # Only etcd tells the others' ports for clients.
+    told = servers if first.url.startswith("etcd") else [first]
+    assert {each.url.partition("://")[2] for each in told} < found
+    assert len(found) == {"etcd": 6, "zk": 7, "consul": 4}[first.url.partition(":")[0]]

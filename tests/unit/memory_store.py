@@ -27,6 +27,7 @@ class MemoryStore:
         self.leases: dict[str, set[str]] = {}
         self.writes = self.refused_renewals = 0
         self.slow = "nothing"
+        self.servers: set[str] = set()
         self._away = False
         self._version = count(1)
         self._numbers = count(1)
@@ -129,6 +130,10 @@ class MemoryStore:
         self.refused_renewals += self.away
         self._check()
         return lease in self.leases
+
+    async def members(self) -> set[str]:
+        self._check()
+        return self.servers
 
     async def close(self) -> None: ...
 

@@ -66,7 +66,7 @@ class QuietKernel(Kernel):
     async def remove_sandbox(self, sandbox_id: str) -> None:
         raise NotImplementedError
 
-    async def prepare(self) -> None:
+    async def prepare(self, *, store: object) -> None:
         pass
 
     abilities = ()

@@ -6,14 +6,15 @@ Each network's own policy, between the sandboxes on it, is in policy.py.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from ipaddress import ip_network
+from ipaddress import IPv6Address, ip_address, ip_network
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.addressing.networks import has_open_egress
+from swarmnet.core.network.datapath.desired import StoreServer
 from swarmnet.core.network.datapath.ports import DAEMON_PORTS, closed_vxlan_ports
 from swarmnet.core.network.nat.egress import METADATA
 from swarmnet.core.network.rules import egress_policy, policy
@@ -52,7 +53,7 @@ class Access:
     has_egress: bool
     """True if it has a way to the outside. Without one, it can only answer clients of the routing mesh."""
     is_open: bool
-    """True if it is exempt from the restrictions on metadata addresses and the swarm's ports."""
+    """True if it is exempt from the restrictions on metadata addresses, the swarm's ports and the store."""
     mode: Mode = Mode.OFF
     rules: Sequence[types.EgressRule] = ()
 
@@ -93,6 +94,25 @@ class Access:
         if subnet and (subnet.is_link_local or any(subnet[0] in e and subnet[-1] in e for e in closed)):
             return True
         return port in DAEMON_PORTS.get(protocol, ())
+
+
+def closed_store(servers: Iterable[StoreServer], own: Collection[str]) -> tuple[StoreServer, ...]:
+    """Decide what is closed for a cluster store with these servers, on a host with the addresses `own`.
+
+    A server on this host may listen on all its addresses, so its port is closed on each. Loopback and
+    link-local addresses are left out, because no sandbox reaches them.
+    """
+    closed: set[StoreServer] = set()
+    for address, port in servers:
+        ip = ip_address(address)
+        if isinstance(ip, IPv6Address):
+            ip = ip.ipv4_mapped or IPv6Address(ip.packed)  # without a zone
+        is_here = ip.is_loopback or ip.is_unspecified or str(ip) in own
+        found = map(ip_address, own) if is_here else (ip,)
+        closed.update(StoreServer(str(e), port) for e in found if not (e.is_loopback or e.is_link_local))
+        if is_here:
+            closed.add(StoreServer("", port))
+    return tuple(sorted(closed))
 
 
 def access_of(

@@ -143,13 +143,16 @@ def by_interface() -> dict[str, str]:
     return found
 
 
-def addresses() -> dict[str, str]:
-    """Return interface names by IP address, without link-local and temporary ones or the egress bridge."""
+def addresses(*, temporary: bool = False) -> dict[str, str]:
+    """Return interface names by IP address, without link-local ones or the egress bridge.
+
+    Temporary IPv6 addresses are included only on request.
+    """
     found = {}
     for message in _dump_addresses():
         family, flags, scope, index = _IFADDRMSG.unpack_from(message)
         is_stable = family == socket.AF_INET or (
-            family == socket.AF_INET6 and not flags & _TEMPORARY_OR_DUPLICATE
+            family == socket.AF_INET6 and (temporary or not flags & _TEMPORARY_OR_DUPLICATE)
         )
         if is_stable and scope != _SCOPE_LINK:
             values = dict(_records(message[_IFADDRMSG.size :], _ATTRIBUTE))

@@ -170,7 +170,7 @@ def test_rule_that_separates_wireguard_peers_is_named(owner, tmp_path, monkeypat
 
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     assert not hints(2)
-    own = egress_rules(["172.18.0.0/16"], ["eth0", "wg0"])
+    own = egress_rules(["172.18.0.0/16"], ["eth0", "wg0"], store=())
     if owner == "worker without iptables":
         load(nftables.table(own))
     elif owner == "worker":

@@ -3,8 +3,9 @@
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.access import Decision, Reason, access_of
+from swarmnet.core.network.access import Decision, Reason, access_of, closed_store
 from swarmnet.core.network.addressing.networks import OPEN_EGRESS
+from swarmnet.core.network.datapath.desired import StoreServer
 from swarmnet.core.network.rules.egress_policy import parse_rule
 from swarmnet.core.network.rules.policy import Mode
 
@@ -75,3 +76,21 @@ def test_enforced_policy_passes_only_what_a_rule_allows(mode, otherwise, text, w
     decision = access_of([PLAIN], mode, [rule]).to_outside(parse_rule(wanted), VXLAN_PORT)
     assert decision == (Decision(Reason.RULE, rule) if allows else Decision(otherwise))
     assert decision.passes == (allows or mode is Mode.LEARN)
+
+
+THIS_HOST = ["", "192.0.2.11", "2001:db8::11"]
+
+
+@pytest.mark.parametrize(
+    ("server", "closed"),
+    [
+        ("192.0.2.1", ["192.0.2.1"]),
+        ("2001:DB8:0::1", ["2001:db8::1"]),
+        ("::ffff:192.0.2.1", ["192.0.2.1"]),
+        ("fe80::1%eth0", []),
+        *((each, THIS_HOST) for each in ("127.0.1.1", "::1", "::", "192.0.2.11", "2001:db8::11")),
+    ],
+)
+def test_store_is_closed_at_its_address_or_on_all_of_this_host(server, closed):
+    own = ["127.0.0.1", "::1", "192.0.2.11", "2001:db8::11"]
+    assert closed_store([StoreServer(server, 2379)], own) == tuple((each, 2379) for each in closed)

@@ -10,7 +10,7 @@ from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
@@ -195,6 +195,13 @@ class DesiredNetwork:
         return self, replace(self, encrypted=False, port=self.plain.port, plain=None)
 
 
+class StoreServer(NamedTuple):
+    """A TCP port of the cluster store. An empty `address` stands for the host as a sandbox's gateway."""
+
+    address: str
+    port: int
+
+
 @dataclass(frozen=True, slots=True)
 class Desired:
     """The complete desired state of this node's data path.
@@ -213,6 +220,8 @@ class Desired:
     vxlan_port: int = PLAIN_VXLAN_PORT
     """The UDP port of unencrypted networks, including those that this node is not on."""
     gossip_port: int = 0
+    store: tuple[StoreServer, ...] = ()
+    """In store mode, what is closed to sandboxes like the managers' ports (`access.closed_store`)."""
 
 
 def needs_encap(desired: Desired, network: DesiredNetwork) -> bool:

@@ -156,6 +156,7 @@ _MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
     "state": lambda _, states: [f"ct state {_any_of(states)}"],
     "direction": lambda _, direction: [f"ct direction {direction}"],
     "original_destination": lambda rule, ip: [f"ct original {FAMILY[rule.ip_version()]} daddr {ip}"],
+    "original_port": lambda _, port: [f"ct original proto-dst {port}"],
     "original_source": lambda rule, subnets: [f"ct original {FAMILY[rule.version]} saddr {_any_of(subnets)}"],
     "forwarded": lambda rule, to: [
         f"ct original proto-dst {to[0]} ct reply {FAMILY[rule.version]} saddr {to[1]}"

@@ -3,8 +3,8 @@
 Outgoing packets are masqueraded. Incoming packets must be replies, or addressed to a published port.
 Sandboxes may not send to the plain VXLAN port: with the host's address they could reach any plain network.
 Unless their address is in the open range (datapath/egress.py), they may not connect to link-local addresses,
-cloud metadata services, or the ports of managers and workers. Replies to such addresses and ports pass,
-because the client of a published port may use them.
+cloud metadata services, the ports of managers and workers, or the cluster store. Replies to such addresses
+and ports pass, because the client of a published port may use them.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from itertools import product
 from typing import Final
 
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
+from swarmnet.core.network.datapath.desired import StoreServer
 from swarmnet.core.network.datapath.egress import EGRESS, LOOPBACK, open_ranges
 from swarmnet.core.network.datapath.gate import ADMITTED, MARK_MASK
 from swarmnet.core.network.datapath.ports import DAEMON_PORTS, closed_vxlan_ports
@@ -57,17 +58,21 @@ def is_input_from_sandboxes(rule: Rule) -> bool:
 
 
 def isolation_rules(
-    subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT, opened: Sequence[str] = ()
+    subnets: Sequence[str],
+    vxlan_port: int = PLAIN_VXLAN_PORT,
+    opened: Sequence[str] = (),
+    *,
+    store: Sequence[StoreServer],
 ) -> RuleSet:
     """Return the rules that filter egress traffic and mark admitted packets for the gate (datapath/gate.py).
 
     `subnets` are those of the egress bridge, IPv4 first. The addresses `opened` count as in the open range.
     """
-    exempt = open_ranges(subnets)
+    exempt, store = open_ranges(subnets), _behind(subnets, store)
     in_nftables = (
         Rule(_RESTRICTED, "return", direction="reply"),
         *(Rule(_RESTRICTED, "return", source=each) for each in (*exempt, *opened)),
-        *_restrict(Rule(_RESTRICTED, "reject")),
+        *_restrict(Rule(_RESTRICTED, "reject"), store),
         # Tunnel packets leave first, because comparing a link's name costs more than these matches.
         Rule(_INPUT, "accept", protocol="esp"),
         Rule(_INPUT, "accept", mark=DECRYPTED_MARK),
@@ -88,7 +93,7 @@ def isolation_rules(
     drop_reply = Rule(_FINAL, "drop", out_link=EGRESS, state="established", direction="reply")
     in_iptables = (
         *(each._replace(chain=Chain("forward", "mangle")) for each in (_NO_INVALID, _NO_UNSOLICITED)),
-        *map(_reversed, _restrict_except([drop_reply], exempt, opened)),
+        *map(_reversed, _restrict_except([drop_reply], exempt, opened, store)),
     )
     rules = (
         *(each._replace(only="nftables") for each in in_nftables),
@@ -103,6 +108,8 @@ def egress_rules(
     non_forwarding: Sequence[str] = (),
     vxlan_port: int = PLAIN_VXLAN_PORT,
     opened: Sequence[str] = (),
+    *,
+    store: Sequence[StoreServer],
 ) -> RuleSet:
     """Return the rules that masquerade egress traffic from `subnets`, IPv4 first.
 
@@ -116,7 +123,7 @@ def egress_rules(
     requests = [each._replace(direction="original") for each in _FROM_SANDBOX]
     in_iptables = (
         *_no_vxlan(vxlan_port),
-        *_restrict_except(requests, open_ranges(subnets), opened),
+        *_restrict_except(requests, open_ranges(subnets), opened, _behind(subnets, store)),
         _NO_UNSOLICITED,
         Rule(_FORWARD, "accept", out_link=EGRESS),
     )
@@ -132,7 +139,7 @@ def egress_rules(
     return RuleSet(EGRESS_TABLE, tuple(rules), keep_table=True)
 
 
-def container_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) -> RuleSet:
+def container_rules(subnets: Sequence[str], vxlan_port: int, store: Sequence[StoreServer]) -> RuleSet:
     """Return the restrictions for the inside of a container that leaves by a bridge with these `subnets`.
 
     DNS passes: Docker's resolver forwards from there, and some clouds serve DNS at the metadata address.
@@ -141,13 +148,19 @@ def container_rules(subnets: Sequence[str], vxlan_port: int = PLAIN_VXLAN_PORT) 
         Rule(_RESTRICTED, "drop", protocol="udp", port=closed_vxlan_ports(vxlan_port)),
         Rule(_RESTRICTED, "return", direction="reply"),
         *(Rule(_RESTRICTED, "return", protocol=each, port=53) for each in ("tcp", "udp")),
-        *_restrict(Rule(_RESTRICTED, "reject")),
+        *_restrict(Rule(_RESTRICTED, "reject"), ()),
+        *(
+            Rule(_RESTRICTED, "reject", destination=to, protocol="tcp", port=port)
+            for to, port in _behind(subnets, store)
+        ),
         *(Rule(Chain("output"), _RESTRICTED, source=each, out_link=Not("lo")) for each in subnets),
     )
     return RuleSet(CONTAINER_TABLE, rules, keep_table=True)
 
 
-def container_fallback_rules(subnets: Sequence[str], vxlan_port: int) -> tuple[Rule, ...]:
+def container_fallback_rules(
+    subnets: Sequence[str], vxlan_port: int, store: Sequence[StoreServer]
+) -> tuple[Rule, ...]:
     """Return `container_rules` for iptables' mangle table, or none if a subnet is not IPv4.
 
     They drop instead of rejecting, and also drop replies to the closed addresses and ports.
@@ -160,8 +173,20 @@ def container_fallback_rules(subnets: Sequence[str], vxlan_port: int) -> tuple[R
         *(drop._replace(action="accept", protocol=each, port=53) for each in ports),
         *(drop._replace(destination=each) for each in METADATA if version_of(each) == 4),
         *(drop._replace(protocol=each, port=number) for each in ports for number in ports[each]),
+        *(
+            drop._replace(destination=to, protocol="tcp", port=port)
+            for to, port in _behind(subnets, store)
+            if version_of(to) == 4
+        ),
     )
     return tuple(rule._replace(source=each) for each in subnets for rule in rules)
+
+
+def _behind(subnets: Sequence[str], store: Sequence[StoreServer]) -> list[StoreServer]:
+    """Replace the gateway by a bridge's `subnets`, in which a sandbox reaches nothing but the host."""
+    return [
+        StoreServer(each, port) for address, port in store for each in ([address] if address else subnets)
+    ]
 
 
 def _no_vxlan(vxlan_port: int) -> Iterator[Rule]:
@@ -170,18 +195,20 @@ def _no_vxlan(vxlan_port: int) -> Iterator[Rule]:
             yield Rule(chain, "drop", in_link=EGRESS, protocol="udp", port=port)
 
 
-def _restrict_except(bases: Sequence[Rule], ranges: Sequence[str], opened: Sequence[str]) -> Iterator[Rule]:
+def _restrict_except(
+    bases: Sequence[Rule], ranges: Sequence[str], opened: Sequence[str], store: Sequence[StoreServer]
+) -> Iterator[Rule]:
     """Yield iptables' restrictions. A rule negates only one source, so single addresses need a chain."""
     if opened:
         chain = bases[0].chain._replace(hook="", name="closed")
         yield from (base._replace(action=chain) for base in bases)
         yield from (Rule(chain, "return", source=each) for each in opened)
         bases = [Rule(chain, bases[0].action)]
-    yield from (rule for base in bases for each in ranges for rule in _restrict(base, each))
+    yield from (rule for base in bases for each in ranges for rule in _restrict(base, store, each))
 
 
-def _restrict(base: Rule, open_range: str = "") -> Iterator[Rule]:
-    """Yield a copy of `base` for each destination closed to tasks: link-local, metadata and daemon ports.
+def _restrict(base: Rule, store: Sequence[StoreServer], open_range: str = "") -> Iterator[Rule]:
+    """Yield a copy of `base` for each destination closed to tasks: link-local, metadata, daemons and `store`.
 
     With an `open_range`, the rules cover its IP version only and exempt the source addresses in it.
     """
@@ -191,6 +218,9 @@ def _restrict(base: Rule, open_range: str = "") -> Iterator[Rule]:
     if 6 in versions:  # only the host is on this link; neighbour discovery needs ICMPv6
         yield base._replace(destination="fe80::/10", protocol=Not("icmpv6"))
     yield from (closed._replace(protocol=protocol, port=ports) for protocol, ports in DAEMON_PORTS.items())
+    for address, port in store:
+        if version_of(address) in versions:  # before DNAT, because the store may run behind a published port
+            yield closed._replace(protocol="tcp", original_destination=address, original_port=port)
 
 
 def _reversed(rule: Rule) -> Rule:

@@ -48,8 +48,8 @@ BALANCER = Balancer(
 BOTH = {
     "guard": GUARD,
     "offload-guard": OFFLOAD_GUARD,
-    "egress": egress_rules(SUBNETS, ("eth0", "eth1")),
-    "isolation": isolation_rules(SUBNETS),
+    "egress": egress_rules(SUBNETS, ("eth0", "eth1"), store=()),
+    "isolation": isolation_rules(SUBNETS, store=()),
     "published-ports": port_rules(FORWARDS, SUBNETS),
     "reply-marks": with_reply_marks(RuleSet("swarmnet-flows", ()), {"192.0.2.1": 0x56, "2001:db8::1": 0x57}),
     "conntrack-quota": quotas.conntrack_quota(SUBNETS, 262144),

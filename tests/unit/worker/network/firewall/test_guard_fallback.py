@@ -39,7 +39,7 @@ async def test_missing_quotas_are_reported_as_optional(monkeypatch, tmp_path):
     host = AsyncMock(return_value=egress_gateway.HostState((), frozenset(), ()))
     gateway = egress_gateway.EgressGateway(["172.30.0.0/16"], host, tmp_path, tmp_path)
     with capture_logs() as logs:
-        await gateway.open(None)
+        await gateway.open(None, store=())
     reasons = [each["reason"] for each in logs if each["log_level"] == "warning"]
     assert reasons
     assert not gateway.refusal

@@ -70,6 +70,12 @@ async def test_write_to_a_failing_server_has_an_unknown_outcome() -> None:
         assert await store.put("a", b"1", expect=ABSENT) is not None
 
 
+async def test_refused_member_list_keeps_the_connection() -> None:
+    async with servers(403, "not through this proxy") as (_, store, asked):
+        connection = await store._connector.current()
+        assert (await store.members(), asked, connection.failure) == (set(), ["/v1/status/peers"], None)
+
+
 async def test_lease_moves_to_a_session_on_the_next_agent() -> None:
     """Consul ends the sessions of an agent that it removes as dead."""
     cluster = Agent()

@@ -21,7 +21,7 @@ def boot(monkeypatch, tmp_path):
     async def run(*routes, leaves=False):
         host = AsyncMock(return_value=HostState((), set(routes), ()))
         gateway = EgressGateway([], host, tmp_path / "run", tmp_path)
-        await gateway.open(None)
+        await gateway.open(None, store=())
         await gateway.update(
             Desired("n", 1, "192.0.2.1", sandboxes=(DesiredSandbox("s", (), egress=True),)), None
         )

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Final
 
-from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox, sandbox_name
+from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox, StoreServer, sandbox_name
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.nat.egress import container_fallback_rules, container_rules
 from swarmnet.core.network.nat.quotas import mesh_timeouts
@@ -57,7 +57,7 @@ class FixedTables:
             subnets = tuple(
                 subnet_of(each.address) for each in rt.list_addresses(host) if each.index == bridge
             )
-            table = _restrictions(subnets, desired.vxlan_port)
+            table = _restrictions(subnets, desired.vxlan_port, desired.store)
             for name, sandbox in dockers.items():
                 if not self._stays_open(name, sandbox, table):
                     wanted.setdefault(name, []).append(table)
@@ -84,10 +84,10 @@ def _mesh_timeouts(size: int) -> FixedTable:
 
 
 @lru_cache(4)
-def _restrictions(subnets: Sequence[str], vxlan_port: int) -> FixedTable:
+def _restrictions(subnets: Sequence[str], vxlan_port: int, store: Sequence[StoreServer]) -> FixedTable:
     return FixedTable(
         "egress restrictions",
-        container_rules(subnets, vxlan_port),
-        fallback=container_fallback_rules(subnets, vxlan_port),
+        container_rules(subnets, vxlan_port, store),
+        fallback=container_fallback_rules(subnets, vxlan_port, store),
         cut_off=partial(cut_off.from_bridge, subnets),
     )

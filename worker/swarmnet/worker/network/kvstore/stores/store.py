@@ -8,10 +8,13 @@ outlast both errors. `connection` has the rule by which all clients recover.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import suppress
+from ipaddress import ip_address
 from typing import Final, NamedTuple, Protocol
 
-from swarmnet.core.errors import OutcomeUnknown, ResourceExhausted, Unavailable
+from swarmnet.core.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
+from swarmnet.core.text import hostport
 
 CALL_S: Final = 5.0
 ABSENT: Final = 0
@@ -75,7 +78,40 @@ class KeyValueStore(Protocol):
         """Renew a lease for its full TTL. Return False if it has already expired."""
         ...
 
+    async def members(self) -> set[str]:
+        """Return each HOST:PORT at which the store's servers serve clients or each other.
+
+        The result is empty if the store does not tell.
+        """
+        ...
+
     async def close(self) -> None: ...
+
+
+def member_ports(addresses: Iterable[str], client_port: int = 0) -> set[str]:
+    """Return each host with each port among one member's HOST:PORT `addresses`, and with `client_port`.
+
+    A loopback or wildcard address does not say where the member is, but its port counts.
+
+    >>> sorted(member_ports(["0.0.0.0:2379", "[2001:db8::1]:2380", "localhost:4001", "no port"]))
+    ['[2001:db8::1]:2379', '[2001:db8::1]:2380', '[2001:db8::1]:4001']
+    """
+    hosts, ports = set(), {client_port} - {0}
+    for each in addresses:
+        with suppress(InvalidArgument):
+            host, port = hostport.split(each, 0)
+            ports.add(port)
+            if _locates_member(host):
+                hosts.add(host)
+    return {hostport.join(host, port) for host in hosts for port in ports}
+
+
+def _locates_member(host: str) -> bool:
+    try:
+        ip = ip_address(host)
+    except ValueError:
+        return host != "localhost"
+    return not (ip.is_loopback or ip.is_unspecified)
 
 
 def check_size(kind: str, key: str, value: bytes) -> None:

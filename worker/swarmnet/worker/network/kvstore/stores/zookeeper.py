@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
@@ -50,6 +51,7 @@ from swarmnet.worker.network.kvstore.stores.store import (
     Entry,
     WatchUpdate,
     check_size,
+    member_ports,
     outcome_unknown,
 )
 
@@ -153,6 +155,13 @@ class ZooKeeper:
 
     async def keep(self, lease: str) -> bool:
         return (await self._connector.current()).lease == lease
+
+    async def members(self) -> set[str]:
+        session = await self._connector.current()
+        with suppress(NoNodeError, NoAuthError):
+            config, _ = await session.call("get", "zookeeper/config", optional=True)
+            return ensemble((config or b"").decode(errors="replace"), session.server.port)
+        return set()
 
     async def close(self) -> None:
         """Close the connection, which ends the session and its lease."""
@@ -373,6 +382,21 @@ class _Session(Connection):
             self.call_in_loop(self._connected.set)
         else:
             self.call_in_loop(self.discard, self.broken("the connection broke"))
+
+
+def ensemble(config: str, client_port: int) -> set[str]:
+    """Return each HOST:PORT in ZooKeeper's configuration, and `client_port`: it omits the ports for TLS.
+
+    A line is `server.N=HOST:PORT:PORT[|HOST:PORT:PORT...][:ROLE][;[HOST:]PORT]`.
+    """
+    found = set()
+    for line in re.findall(r"^server\.\d+=(\S+)", config, re.MULTILINE):
+        among_servers, _, for_clients = line.partition(";")
+        addresses = [each if ":" in each else f"0.0.0.0:{each}" for each in for_clients.split(";")]
+        for host, *ports in re.findall(r"(\[.*?\]|[^:|]+):(\d+):(\d+)", among_servers):
+            addresses += (f"{host}:{each}" for each in ports)
+        found |= member_ports(addresses, client_port)
+    return found
 
 
 async def _in_batches(keys: Sequence[str], act: Callable[[str], Awaitable[None]]) -> None:
