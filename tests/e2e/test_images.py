@@ -28,13 +28,13 @@ from tests.unit.image_layouts import file, packed
 from swarmnet.worker.orchestrator.images.oci import this_architecture
 
 
-def _image_archive(name: str) -> bytes:
+def _image_archive(name: str, seconds: str = "9876544") -> bytes:
     """Return a `docker save NAME | gzip` archive of an image with `sleep`, larger than one upload chunk."""
     libraries = subprocess.run(["ldd", "/bin/sleep"], capture_output=True, text=True, check=True).stdout
     needed = ["/bin/sleep", *re.findall(r"(/\S+)", libraries)]
     files = [file(each.lstrip("/"), Path(each).read_bytes(), 0o755) for each in needed]
     layer = packed([*files, file("large", secrets.token_bytes(3 << 20))])
-    config = {"architecture": this_architecture(), "config": {"Cmd": ["/bin/sleep", "9876544"]}}
+    config = {"architecture": this_architecture(), "config": {"Cmd": ["/bin/sleep", seconds]}}
     manifest = [{"Config": "c.json", "RepoTags": [name], "Layers": ["a/layer.tar"]}]
     metadata = [
         file("c.json", json.dumps(config).encode()),
@@ -51,6 +51,16 @@ def test_image_is_loaded_on_all_nodes_run_and_removed(swarm: Swarm, tmp_path: Pa
     swarm.ask("service create -q --name app --replicas 6 registry.example/app")  # waits until all run
     (image,) = swarm.rows("image ls")
     assert (image["Nodes"], image["Tasks"].count("app.")) == ("w1, w2, w3", 6)
+
+    def tasks_after_update():
+        swarm.ask("service update -q --update-parallelism 0 --image registry.example/app app")
+        return {each["ID"] for each in swarm.running_tasks("app")}
+
+    first = tasks_after_update()
+    assert tasks_after_update() == first
+    archive.write_bytes(_image_archive("registry.example/app:latest", "9876545"))
+    swarm.ask(f"image load --all {archive}")
+    assert tasks_after_update().isdisjoint(first)
     swarm.ask("service rm app")
     store = "/var/lib/swarmnet/worker/store"
     eventually(lambda: not swarm.rows("image ls")[0]["Tasks"], "the tasks have ended")

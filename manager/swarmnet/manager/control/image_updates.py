@@ -145,7 +145,7 @@ def _settings(spec: types.ServiceSpec) -> types.ServiceSpec:
     """Return the part of a spec that only an operator may change."""
     rest = types.ServiceSpec()
     rest.CopyFrom(spec)
-    for name in ("image_digest", "image_platforms", "force_update", "sent", "as_given"):
+    for name in ("image_digest", "image_platforms", "image_build", "force_update", "sent", "as_given"):
         rest.ClearField(name)
     _set_image(rest, without_reference(spec.image))
     return rest
@@ -153,6 +153,11 @@ def _settings(spec: types.ServiceSpec) -> types.ServiceSpec:
 
 def image_warnings(before: types.ServiceSpec, spec: types.ServiceSpec, found: Lookup) -> list[str]:
     """Return the warnings about the image. Those about other settings are for operators."""
-    if spec.image != before.image or spec.image_digest or "@" in spec.image:
+    if (
+        spec.image != before.image
+        or spec.image_digest
+        or spec.image_build != before.image_build
+        or "@" in spec.image
+    ):
         return found.warnings(spec)
     return [f"service {spec.name} already has {spec.image}, without a digest. Give a new build a new tag"]

@@ -3184,6 +3184,7 @@ class ServiceSpec(_message.Message):
     STATEFUL_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     NO_NEW_PRIVILEGES_FIELD_NUMBER: _builtins.int
+    IMAGE_BUILD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     image: _builtins.str
     """"host" = run the host's own programs"""
@@ -3241,6 +3242,8 @@ class ServiceSpec(_message.Message):
     """Setuid programs and file capabilities gain nothing, even if `cap_add` has SETUID. Without SETUID, that always
     holds. Since 0.8.0.
     """
+    image_build: _builtins.str
+    """Set by the managers for a loaded image: a value that changes when another build is loaded. Since 0.9.0."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """argv; empty = the image's own"""
@@ -3407,10 +3410,11 @@ class ServiceSpec(_message.Message):
         stateful: _builtins.bool | None = ...,
         addresses: _abc.Iterable[Global___FixedAddress] | None = ...,
         no_new_privileges: _builtins.bool = ...,
+        image_build: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stateful", b"_stateful", "dns", b"dns", "endpoint", b"endpoint", "health", b"health", "limits", b"limits", "log_driver", b"log_driver", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "sent", b"sent", "stateful", b"stateful", "stop_grace_period", b"stop_grace_period", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stateful", b"_stateful", "addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "no_init", b"no_init", "no_new_privileges", b"no_new_privileges", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stateful", b"stateful", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stateful", b"_stateful", "addresses", b"addresses", "aliases", b"aliases", "allow_from", b"allow_from", "allow_to", b"allow_to", "as_given", b"as_given", "cap_add", b"cap_add", "cap_drop", b"cap_drop", "command", b"command", "configs", b"configs", "constraints", b"constraints", "container_labels", b"container_labels", "dns", b"dns", "egress_policy", b"egress_policy", "endpoint", b"endpoint", "entrypoint", b"entrypoint", "env", b"env", "force_update", b"force_update", "groups", b"groups", "health", b"health", "hostname", b"hostname", "image", b"image", "image_build", b"image_build", "image_digest", b"image_digest", "image_platforms", b"image_platforms", "init", b"init", "labels", b"labels", "limits", b"limits", "log_driver", b"log_driver", "max_concurrent", b"max_concurrent", "max_replicas_per_node", b"max_replicas_per_node", "mesh", b"mesh", "mode", b"mode", "mounts", b"mounts", "name", b"name", "networks", b"networks", "no_init", b"no_init", "no_new_privileges", b"no_new_privileges", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "placement_preferences", b"placement_preferences", "platforms", b"platforms", "read_only", b"read_only", "registry_auth", b"registry_auth", "replicas", b"replicas", "reservations", b"reservations", "restart", b"restart", "rollback", b"rollback", "secrets", b"secrets", "sent", b"sent", "stateful", b"stateful", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "update", b"update", "user", b"user", "workdir", b"workdir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stateful: _TypeAlias = _typing.Literal["stateful"]  # noqa: Y015
     _WhichOneofArgType__stateful: _TypeAlias = _typing.Literal["_stateful", b"_stateful"]  # noqa: Y015

@@ -35,7 +35,7 @@ PUBLIC = {
         "sysctls dns init no_init no_new_privileges "
         "groups container_labels aliases registry_auth mesh max_concurrent tty "
         "oom_score_adj log_driver sent open_stdin allow_from allow_to egress_policy platforms image_digest "
-        "image_platforms stateful addresses"
+        "image_platforms image_build stateful addresses"
     ),
     "FixedAddress": "network address optional",
     "Config": "meta name labels template_driver",

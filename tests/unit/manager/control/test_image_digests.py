@@ -12,7 +12,7 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, create_service, mak
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3, V0_4, V0_7, V0_8
+from swarmnet.core.compat.version import V0_2, V0_3, V0_4, V0_7, V0_8, V0_9
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import jobs
 
@@ -29,6 +29,7 @@ class Swarm:
         self.down = False
         self.platforms: tuple[str, ...] = ("linux/arm64",)
         self.pulled: dict[str, str] = {}
+        self.loaded: dict[str, tuple[str, int]] = {}
         self.warnings: list[str] = []
         self.tags = {IMAGE: ONE}
         self.users: list[str] = []
@@ -51,6 +52,9 @@ class Swarm:
         answers = {each: dispatcher.Answer() for each in nodes}
         for node in answers.keys() & self.pulled.keys():
             answers[node].images.images.add(name=f"{IMAGE}@{self.pulled[node]}")
+        for node in answers.keys() & self.loaded.keys():
+            id_, at = self.loaded[node]
+            answers[node].images.images.add(name=IMAGE, id=id_, loaded_at={"seconds": at})
         return answers
 
     def spec(self, name: str = "app") -> types.ServiceSpec:
@@ -167,6 +171,29 @@ async def test_host_gateway_is_refused_while_older_nodes_remain(swarm: Swarm) ->
 async def test_loaded_image_is_not_looked_up(swarm: Swarm) -> None:
     swarm.add_capabilities("node-w1", images=[IMAGE])
     assert (await swarm.create(), swarm.users) == ("", [])
+
+
+@pytest.mark.parametrize(
+    ("loaded", "fields", "version", "warnings"),
+    [
+        ({"node-w1": (ONE, 5), "node-w2": (ONE, 6)}, {}, 1, 0),
+        ({"node-w1": (TWO, 5), "node-w2": (TWO, 6)}, {}, 2, 0),
+        ({"node-w1": (ONE, 1), "node-w2": (TWO, 6)}, {}, 2, 1),
+        ({"node-w1": (TWO, 5), "node-w2": (TWO, 6)}, {"use_engine_copies": True}, 1, 0),
+        ({"node-w1": (ONE, 1)}, {}, 1, 0),
+        ({}, {}, 1, 1),
+    ],
+    ids=["same build", "new build", "on one node", "not asked to look", "one answer", "no answer"],
+)
+async def test_deploy_runs_the_build_that_was_loaded_last(swarm, loaded, fields, version, warnings):
+    swarm.set_version(V0_9)
+    for node in ("node-w1", "node-w2"):
+        swarm.add_capabilities(node, images=[IMAGE], architecture="x86_64")
+        local.edit(swarm.store.state, types.Node, node, lambda e: setattr(e, "state", types.NODE_STATE_READY))
+        swarm.loaded[node] = ONE, 1
+    await swarm.create()
+    swarm.loaded = loaded
+    assert await swarm.update(resolve_image=True, **fields) == ("", version, warnings)
 
 
 def add_engines(swarm: Swarm) -> None:
