@@ -60,7 +60,8 @@ def draw_ingress(dice: Dice, model: Model) -> Iterator[str]:
     """Yield the creation of the ingress network, or with ESP sometimes leave it to the first port."""
     if not model.setup.esp or dice.chance(0.5):
         subnets = ["--subnet=10.59.0.0/26", "--subnet=fd00:59::/64"][: dice.randint(0, 1 + dice.uses("ipv6"))]
-        encryption = [] if model.setup.esp and dice.chance(0.4) else ["--opt=encrypted=false"]
+        asked = ["--opt=encrypted"] * model.setup.previous  # 0.8.0 does not encrypt it unasked
+        encryption = asked if model.setup.esp and dice.chance(0.4) else ["--opt=encrypted=false"]
         yield " ".join(["network create ingress --ingress", *encryption, *subnets])
 
 

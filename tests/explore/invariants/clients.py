@@ -89,11 +89,12 @@ def repeated_creates_return_the_first_result(trial: Trial) -> Waits:
         trial.command(kind.lower(), "rm", name)
 
 
-def _load_images(trial: Trial, *names: str) -> Waits:
+def _load_images(trial: Trial, *names: str, build: str = "") -> Waits:
     for name in names:
         with TemporaryDirectory() as path:
             layout = image_layouts.Layout(Path(path))
-            layout.finish(layout.layer([image_layouts.file("name", name.encode())]))
+            layer = layout.layer([image_layouts.file("name", name.encode())])
+            layout.finish(layer, config={"Env": [f"BUILD={build}"]})
             trial.swarm.command("image", "load", f"--name={name}", path, on=trial.hosts[0])
     yield from trial.until(
         "the images", lambda: names[-1] in str(trial.swarm.api.ListNodes(control.ListNodesRequest()))
@@ -129,6 +130,21 @@ def image_updaters_change_nothing_else(trial: Trial) -> Waits:
     for name in (own, other):
         trial.remove(name)
     trial.command("image", "rm", old, new)
+
+
+def deploys_follow_loaded_builds(trial: Trial) -> Waits:
+    """Giving a service its image again changes it only if another build was loaded meanwhile."""
+    if trial.swarm.model.outdated:  # 0.8.0 does not notice a new build
+        return
+    image = f"{OUTSIDE_ADDRESS}/rebuilt:1"
+    yield from _load_images(trial, image)
+    name = trial.create("--replicas=0", image=image)
+    for build, version in (("", 1), ("2", 2)):
+        yield from _load_images(trial, image, build=build)
+        trial.update(name, f"--image={image}")
+        trial.check(f"spec version {version}", _service(trial, name).spec_version == version)
+    trial.remove(name)
+    trial.command("image", "rm", image)
 
 
 def run_forwards_signals(trial: Trial) -> Waits:
@@ -193,6 +209,7 @@ SCRIPTS: Final = (
     stacks_reserve_addresses_first,
     repeated_creates_return_the_first_result,
     image_updaters_change_nothing_else,
+    deploys_follow_loaded_builds,
     run_forwards_signals,
     logs_end_beside_a_writer,
     logs_name_what_rotation_took,

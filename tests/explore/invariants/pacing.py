@@ -61,6 +61,13 @@ def attempts_are_counted(trial: Trial) -> Waits:
     yield from trial.until("two more attempts", lambda: sum(e.slot == 1 for e in trial.tasks(name)) >= 4)
 
 
+def attempts_outlive_the_history(trial: Trial) -> Waits:
+    """A slot keeps five ended tasks beside its last, however many attempts it has."""
+    if not trial.swarm.model.outdated:  # 0.8.0 keeps a task for each attempt
+        name = trial.create("--restart-delay=0s --restart-max-attempts=7", "exit 1")
+        yield from _ends_after(trial, {name: 6})
+
+
 def restarts_wait(trial: Trial) -> Waits:
     """A restart waits for its delay, and attempts before the window do not count."""
     name = trial.create("--restart-delay=2s --restart-max-attempts=1 --restart-window=1s", "exit 1")
@@ -219,6 +226,7 @@ SCRIPTS: Final = (
     failed_checks_count_in_a_row,
     parallelism_is_exact,
     attempts_are_counted,
+    attempts_outlive_the_history,
     jobs_limit_concurrency,
     restarts_follow_conditions,
     crash_loops_are_problems,

@@ -62,7 +62,8 @@ def constraints_select_nodes(trial: Trial) -> Waits:
     model, host = trial.swarm.model, trial.hosts[0]
     no_gpu = trial.create("--generic-resource=gpu=1")
     choices = {"node.role==manager": [each for each in trial.hosts if each in model.setup.manager_hosts]}
-    choices["node.role==worker"] = [each for each in trial.hosts if each not in model.setup.manager_hosts]
+    if not model.outdated:  # for 0.8.0, a manager's host has both roles
+        choices["node.role==worker"] = [e for e in trial.hosts if e not in model.setup.manager_hosts]
     if host != model.setup.behind_router:
         choices[f"node.ip=={model.address(host)}{trial.dice.choice(['', '/32'])}"] = [host]
     names = {trial.create(f"--mode=global --constraint={each}"): hosts for each, hosts in choices.items()}

@@ -88,7 +88,8 @@ class Lookup:
             (e.serial, list(e.networks.items()), getattr(e, "dnsrr", None), getattr(e, "stack", None))
             for e in map((model.services | model.containers).get, self.owners(model))
         ]
-        return networks_of(model, self.source), source and source.stack, owners
+        networks = networks_of(model, self.source)
+        return networks, _preferred(model, self.source, networks or ()), source and source.stack, owners
 
     def mistake(self, _model: Model, reply: Reply | None) -> str:
         if reply in self.answers:
@@ -192,6 +193,12 @@ def _owners(model: Model, label: str) -> list[str]:
     return [name] if name in model.services or name in model.containers else []
 
 
+def _preferred(model: Model, source: Endpoint, networks: Iterable[str]) -> list[str]:
+    """Return the encrypted networks, unless the source's resolver is that of 0.8.0."""
+    is_old = (source.host, "worker") in model.outdated
+    return [each for each in networks if model.networks[each].encrypted and not is_old]
+
+
 def _candidates(
     model: Model, placement: Placement, source: Endpoint, label: str, networks: list[str]
 ) -> list[list[str]]:
@@ -200,7 +207,7 @@ def _candidates(
     An owner on an encrypted network hides those on plain ones, and an alias leads there too.
     """
     stack = model.services[source.owner].stack if source.owner in model.services else ""
-    encrypted, found = [each for each in networks if model.networks[each].encrypted], []
+    encrypted, found = _preferred(model, source, networks), []
     for named_on, owner in product(networks, _owners(model, label)):
         service = model.services.get(owner)
         if label in ALIASES and service.networks.get(named_on) != label:
