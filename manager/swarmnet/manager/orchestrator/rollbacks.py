@@ -27,6 +27,10 @@ def prepare_rollback(transaction: Transaction, service: types.Service, now: floa
     try:
         if spec.image != service.spec.image and not spec.image_digest:
             check_image(spec.image, transaction.scan(types.Node))
+        if spec.image == service.spec.image and spec.image_build not in ("", service.spec.image_build):
+            raise FailedPrecondition(
+                f"its previous build of image {spec.image} was replaced. Load that again, and deploy it"
+            )
         for secret in spec.secrets:
             _resolve_reference(transaction, types.Secret, secret, "secret")
         for config in spec.configs:

@@ -173,6 +173,15 @@ async def test_loaded_image_is_not_looked_up(swarm: Swarm) -> None:
     assert (await swarm.create(), swarm.users) == ("", [])
 
 
+async def create_from_loaded_image(swarm: Swarm) -> None:
+    swarm.set_version(V0_9)
+    for node in ("node-w1", "node-w2"):
+        swarm.add_capabilities(node, images=[IMAGE], architecture="x86_64")
+        local.edit(swarm.store.state, types.Node, node, lambda e: setattr(e, "state", types.NODE_STATE_READY))
+        swarm.loaded[node] = ONE, 1
+    await swarm.create()
+
+
 @pytest.mark.parametrize(
     ("loaded", "fields", "version", "warnings"),
     [
@@ -186,14 +195,24 @@ async def test_loaded_image_is_not_looked_up(swarm: Swarm) -> None:
     ids=["same build", "new build", "on one node", "not asked to look", "one answer", "no answer"],
 )
 async def test_deploy_runs_the_build_that_was_loaded_last(swarm, loaded, fields, version, warnings):
-    swarm.set_version(V0_9)
-    for node in ("node-w1", "node-w2"):
-        swarm.add_capabilities(node, images=[IMAGE], architecture="x86_64")
-        local.edit(swarm.store.state, types.Node, node, lambda e: setattr(e, "state", types.NODE_STATE_READY))
-        swarm.loaded[node] = ONE, 1
-    await swarm.create()
+    await create_from_loaded_image(swarm)
     swarm.loaded = loaded
     assert await swarm.update(resolve_image=True, **fields) == ("", version, warnings)
+
+
+async def test_tasks_are_replaced_again_once_the_other_nodes_have_the_new_build(swarm: Swarm) -> None:
+    await create_from_loaded_image(swarm)
+    for node, expected in (("node-w1", ("", 2, 1)), ("node-w2", ("", 3, 0))):
+        swarm.loaded[node] = TWO, 5
+        assert await swarm.update(resolve_image=True) == expected
+
+
+async def test_rollback_to_a_build_that_was_replaced_is_refused(swarm: Swarm) -> None:
+    await create_from_loaded_image(swarm)
+    swarm.loaded = dict.fromkeys(swarm.loaded, (TWO, 5))
+    await swarm.update(resolve_image=True)
+    with pytest.raises(FailedPrecondition, match=r"previous build of image \S+ was replaced"):
+        await swarm.api.RollbackService(control.GetRequest(ref="app"), NO_CONTEXT)
 
 
 def add_engines(swarm: Swarm) -> None:
