@@ -13,7 +13,7 @@ from typing import Any
 
 from tests.e2e import forensics
 from tests.e2e.forensics import found
-from tests.e2e.labs import SWARMNET, Swarm, run_dir
+from tests.e2e.labs import SWARMNET, Swarm, run_cli_on, run_dir
 from tests.e2e.terminal import Terminal
 from tests.support.waiting import eventually
 
@@ -26,10 +26,14 @@ def update_state(swarm: Swarm, service: str) -> str:
     return str(inspected(swarm, service).get("UpdateStatus", {}).get("State", ""))
 
 
-def last_log_lines(swarm: Swarm, service: str) -> Counter[str]:
-    """Count the last log lines of the service's running tasks."""
+def last_log_lines(swarm: Swarm, service: str, silent: str = "") -> Counter[str]:
+    """Count the last log lines of the service's running tasks. A `silent` node must fail the command."""
     running = {task["ID"][:12] for task in swarm.running_tasks(service)}
-    lines = (line.split("| ") for line in swarm.ask(f"service logs --tail 1 {service}").splitlines())
+    result = run_cli_on(swarm.lab, swarm.manager, f"service logs --tail 1 {service}")
+    assert (result.status, f"no logs from node {silent}" in result.err) == (
+        (1, True) if silent else (0, False)
+    )
+    lines = (line.split("| ") for line in result.out.splitlines())
     return Counter(text for label, text in lines if label.split("@")[0].rsplit(".", 1)[-1] in running)
 
 
@@ -44,7 +48,7 @@ def test_update_survives_worker_failure_and_replaced_tasks_stop_on_its_return(sw
     eventually(lambda: last_log_lines(swarm, "web")["2"], "the update has begun")
     lab.kill("w2")
     eventually(lambda: update_state(swarm, "web") == "completed", "the update completes")
-    assert last_log_lines(swarm, "web") == {"2": 6}
+    assert last_log_lines(swarm, "web", silent="w2") == {"2": 6}
     assert {task["Node"] for task in swarm.running_tasks("web")} == {"w1", "w3"}
     assert _count_tasks(swarm, ["w2"]) > 0  # the replaced tasks outlive their worker
     lab.start("w2")
