@@ -160,6 +160,10 @@ REVIEWED: Final = {
         "Another node has joined as",
     ): "Only if it is the same host, which keeps its volumes. `node rm` names those that it lacks.",
     ("core/orchestrator/slots/machine.py", "Only if its host is off"): "The slot then waits for its data.",
+    (
+        "core/orchestrator/log_gaps.py",
+        "Try again when the node",
+    ): "`node rm` refuses if it has a slot's data.",
     ("manager/control/networks.py", "Try again when that node"): "Only for a worker that is down and lost.",
     ("cli/commands/node.py", "The worker of {} stays"): "The manager is out of Raft, or `node rm` refuses.",
     ("cli/commands/swarm/command.py", "conflicting options"): "Only names the option that was given.",

@@ -31,7 +31,9 @@ class Node:
     def start(self, name: str, segment_bytes: int = 0, kept_segments: int = 0) -> Writer:
         (self.folder / name).mkdir()
         self.tasks.append(types.Task(meta=types.Meta(id=name), node_id="n", state=types.TASK_STATE_RUNNING))
-        return Writer(str(self.folder / name), segment_bytes, kept_segments, link_prefix="", attributes="")
+        return Writer(
+            str(self.folder / name), segment_bytes, kept_segments, link_prefix="", attributes="", hold=""
+        )
 
     def read(
         self, cursors: LogCursors, meanwhile: Callable[[], object] = lambda: None

@@ -46,11 +46,11 @@ async def test_image_with_invalid_strings_is_rejected(
     assert not taskdir.directory(bench.state_dir, TASK).path.exists()
 
 
-async def test_a_variable_of_an_image_without_a_value_is_empty(bench: Bench, mini: Path) -> None:
+async def test_a_variable_of_an_image_without_a_value_is_unset(bench: Bench, mini: Path) -> None:
     (mini.parent / "config.json").write_text(json.dumps({"config": {"Env": ["EMPTY"]}}))
     bench.start("sh", "-c", "echo ${EMPTY-unset}.", image="mini")
     await bench.reached(types.TASK_STATE_COMPLETE)
-    assert bench.log() == ".\n"
+    assert bench.log() == "unset.\n"
 
 
 async def test_exec_command_with_nul_is_rejected(bench: Bench) -> None:

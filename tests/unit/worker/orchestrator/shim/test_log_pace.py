@@ -64,7 +64,7 @@ def healthy():
     os.kill(os.getpid(), signal.SIGTERM)
 
 pipes = {output[0]: "o", reports[0]: supervision.REPORTS}
-log = tasklog.Writer(sys.argv[1], link_prefix="", attributes="")
+log = tasklog.Writer(sys.argv[1], link_prefix="", attributes="", hold="")
 shim = supervision.Supervisor(task, 3600, log, pipes, pace=Exhausted(), healthy=healthy, starting=print)
 sys.exit(shim.run())
 """

@@ -14,7 +14,7 @@ from swarmnet.worker.orchestrator.log_queries import read_logs
 from swarmnet.worker.orchestrator.shim import tasklog
 from swarmnet.worker.orchestrator.shim.tasklog import MAX_LINE_BYTES, Writer, read, segments, tail
 
-make_writer = partial(Writer, link_prefix="", attributes="")
+make_writer = partial(Writer, link_prefix="", attributes="", hold="")
 
 
 def logged(folder: Path, position: int = 0) -> list[bytes]:
