@@ -10,11 +10,11 @@ import pytest
 from tests.engine.engine import Engine
 from tests.parity.executors import both
 from tests.parity.services import STOP, Service
-from tests.parity.test_parity import engine
+from tests.parity.test_parity import engine, network
 
 from swarmnet.worker.orchestrator.process.usage import read_usage
 
-__all__ = ["engine"]
+__all__ = ["engine", "network"]
 
 _MIB: Final = 1 << 20
 _SCRIPT: Final = "head -c 62914560 /dev/zero >/dev/shm/data; sleep 999 & printf 'ready\\t\\n'; wait"
