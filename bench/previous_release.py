@@ -1,7 +1,5 @@
 """Installation of a previous release under out/upgrade, from source."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

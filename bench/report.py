@@ -1,7 +1,5 @@
 """Shared benchmark support: figures as JSON lines, targets, the exit status, and `--smoke`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -4,8 +4,6 @@ The sources behave the same. They are used in editable installs, without a compi
 HATCH_BUILD_NO_HOOKS=1. List a module only if a benchmark shows the gain (bench/README.md).
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

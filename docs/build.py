@@ -7,8 +7,6 @@ Both forms exit with status 1 if a link or a reference to the manual is broken, 
 the navigation, or if the site would load anything from another host.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import re

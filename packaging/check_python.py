@@ -4,8 +4,6 @@ Check that this Python has every name that the sources take from the modules tha
 conda-forge builds against old kernel headers and an old C library, so it lacks `os.pidfd_open`, for example.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import sys

@@ -3,8 +3,6 @@
 Check that every program and library in a package's tree can run on a host with glibc 2.28.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -11,8 +11,6 @@ uv run packaging/runtime.py bundle ARCH DIRECTORY     install Python and licence
 CONDA_CHANNEL_ALIAS names a mirror, as for conda: the URL to which /conda-forge is appended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

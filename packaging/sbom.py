@@ -4,8 +4,6 @@ Write PREFIX/sbom.cdx.json, a CycloneDX list of the bundled components, and prin
 RUNTIME is the directory that `runtime.py bundle` filled.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

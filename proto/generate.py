@@ -1,7 +1,5 @@
 """Make the gRPC stubs beside their .proto files: `python proto/generate.py`, or `--check` to compare only."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from importlib.resources import files

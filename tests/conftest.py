@@ -1,7 +1,5 @@
 """Hooks for all tests: `kernel` tests need ESP, and a skip fails the run."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -4,8 +4,6 @@ python -m tests.suites TARGET [PYTEST ARGUMENT...]     run a target's tests
 python -m tests.suites --check                         fail if a test has no target, or audit.md is stale
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from typing import Final

@@ -8,8 +8,6 @@ While SWITCH.pool exists, the client sends as many requests over open connection
 If $FIRST_ADDRESS is set, a request tries only the first address of HOST.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

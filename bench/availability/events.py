@@ -6,8 +6,6 @@ The swarm starts with the daemons in the first directory PROGRAMS, and only `upg
 Appends the line [PROGRAMS, EVENT, case, window, conntrack entries] to FILE for each measurement.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

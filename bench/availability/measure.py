@@ -32,8 +32,6 @@ request.
 A smoke run has one plain swarm and no previous release.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

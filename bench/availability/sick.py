@@ -5,8 +5,6 @@
 Appends each figure to FILE as a line of JSON. The time until something that never happened is infinite.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -5,8 +5,6 @@ w1           has the client that uses the virtual IP
 outside      has the client that uses w1's published port
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

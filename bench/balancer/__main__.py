@@ -9,8 +9,6 @@
 Each measurement runs run.py in a new lab on the host kernel. A smoke run has no previous release.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -5,8 +5,6 @@
 Writes {case: [values]}.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -6,8 +6,6 @@ This tree and the compiled release take turns, each running its own benchmark. A
 as its ratio to that peer. Without a release, this tree is compared with itself.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

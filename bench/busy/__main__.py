@@ -15,8 +15,6 @@ All labs of a machine share the kernel's hash table, so run nothing else meanwhi
 out/bench-busy has the logs, and bench/README.md the method.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """What updates and restarts cost a worker, and a task's lookups, on a busy host and on an idle one."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Collection

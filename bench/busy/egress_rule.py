@@ -1,7 +1,5 @@
 """The worker's growth for a new egress rule, while clients of published ports fill the host's own table."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The daemons' CPU time for following a service's log, and for reading the same lines afterwards."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from statistics import median

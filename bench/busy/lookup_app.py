@@ -4,8 +4,6 @@ server ADDRESS         answers each query with a new address, as an object store
 client NAME SWITCH LOG resolves NAME ten times a second while the file SWITCH exists, and logs "BEGAN TOOK"
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import socket

@@ -1,7 +1,5 @@
 """The applications that make hosts busy. bench/availability uses them too."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The cost of a new connection on each path, in turns with another release."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Failed requests during a rolling update on another host, for a client beside busy tasks."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

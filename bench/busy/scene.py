@@ -1,7 +1,5 @@
 """The lab of one measurement: a manager, one or two workers, and a host outside the swarm."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

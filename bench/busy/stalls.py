@@ -1,7 +1,5 @@
 """Stalled connections at a steady rate to one server, through the routing mesh and through egress."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 

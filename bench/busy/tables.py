@@ -1,7 +1,5 @@
 """The conntrack tables of a lab's host: its own, and those of its networks and sandboxes."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

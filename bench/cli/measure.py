@@ -6,8 +6,6 @@ The list commands query a lab manager over its unix socket. Each command takes t
 release, or with itself if there is none.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

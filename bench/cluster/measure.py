@@ -9,8 +9,6 @@ With --beside, runs alternate with those of a previous release, and starting a t
 than in that release, and a new service at most 15%.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

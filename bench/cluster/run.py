@@ -6,8 +6,6 @@ Writes {case: [values]}. Times are as an operator sees them: from before the cal
 the first ping reply.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

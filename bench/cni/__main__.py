@@ -6,8 +6,6 @@ Each round times three things until the new namespace has a ping answered: an AD
 whose peer is on another node, and an ADD of the reference `bridge` plugin, whose peer is its host.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -5,8 +5,6 @@
 The parts run one after the other, each in separate processes.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

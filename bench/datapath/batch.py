@@ -8,8 +8,6 @@ same SAs and policies from a file. "one by one" sends swarmnet's netlink message
 in a worker, the process wipes freed memory and rarely runs a full garbage collection.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import subprocess

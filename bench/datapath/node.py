@@ -7,8 +7,6 @@ The managers are simulated, and task processes are not started. As in a worker, 
 and uses a short thread switch interval. CPU time includes child processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

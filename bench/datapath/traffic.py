@@ -4,8 +4,6 @@ The setups take turns of 40 ms, because a machine's speed varies within a second
 receives, so the throughput is limited only by the packet processing of both hosts on one CPU.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import deque

@@ -8,8 +8,6 @@ dnsmasq's cache does not answer them, and the server remembers and saves each fo
 on the server's event loop stands for the worker's heartbeats.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -14,8 +14,6 @@ out/bench-docker/SECTION-CONTENDER-ROUND has the logs and each lab's own figures
 A smoke run has no previous release.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

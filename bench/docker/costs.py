@@ -1,7 +1,5 @@
 """The sections of bench/docker on the cost of tasks, health checks, logs and images."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Final, NamedTuple

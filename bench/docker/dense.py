@@ -1,7 +1,5 @@
 """The section of bench/docker on one worker with many small services, each on its own network."""
 
-from __future__ import annotations
-
 import json
 import time
 from itertools import pairwise

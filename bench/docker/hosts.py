@@ -1,7 +1,5 @@
 """The resource use of a lab host, read from its cgroups, so that it includes all helpers and tasks."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The images of bench/docker, as archives in the format of `docker save`."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """The section of bench/docker on failed requests. The client runs on w1, and the servers on w2 and w3."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 python -m bench.docker.sections SECTION full|smoke current|docker|previous PROGRAMS
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 m1 is the manager, and runs no task. The other hosts are workers. No host has a default route.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import shlex

@@ -6,8 +6,6 @@ While `docker service create` waits, it polls the service, its tasks and the nod
 manager's CPU time for these requests, minus its idle CPU time, scaled to the polling rate on an idle machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

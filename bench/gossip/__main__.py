@@ -13,8 +13,6 @@ Bytes count all loopback traffic, including headers, TCP and idle probes. CPU ti
 operation that times out counts as its timeout. A smoke run omits memberlist and release 0.3.0.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ same protocol as bench/gossip/memberlist/main.go. The process wipes freed memory
 alone in its network namespace, so all loopback traffic is its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

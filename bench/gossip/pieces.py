@@ -3,8 +3,6 @@
 python -m bench.gossip.pieces pipeline|replay|memory AMOUNT     one JSON line
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Control of the fleet processes that bench/gossip compares, each in its own network namespace."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

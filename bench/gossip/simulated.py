@@ -1,7 +1,5 @@
 """The simulated cases of bench/gossip: the protocol in memory, at sizes and durations beyond sockets."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import log2
 from typing import Final

@@ -7,8 +7,6 @@ closes them. The operator is on another host and opens a new connection for each
 idle connections open at the end, and `made` the total number opened.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

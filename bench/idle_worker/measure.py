@@ -8,8 +8,6 @@ check of the kernel delays changes, and the cost of a packet on a host that has 
 `--only traffic` instead measures what a worker sends in a large lab, which needs 1 GiB for six workers.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """The traffic of an idle worker by kind, captured on its interface in a lab of real workers."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import Counter

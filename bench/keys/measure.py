@@ -8,8 +8,6 @@ network's key goes to `--holders` workers. Other load on the machine affects eve
 which the manager's own work blocked its event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A simulated worker, with a real certificate and stream but no kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -9,8 +9,6 @@ Prints one JSON object per line:
     {"gossip": epoch, "at": s}  the last worker has received that gossip epoch
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

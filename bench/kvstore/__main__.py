@@ -10,8 +10,6 @@ only the client. All hosts run in one process and program no kernel. There is no
 no longer has this mode.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import tempfile

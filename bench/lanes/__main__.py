@@ -6,8 +6,6 @@ CPU 0 sends, and two emulated igb NICs hash UDP ports with a new key at each boo
 unpacks Debian 13's. bench/README.md has the method and its limits.
 """
 
-from __future__ import annotations
-
 import lzma
 import re
 import struct

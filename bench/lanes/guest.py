@@ -1,7 +1,5 @@
 """The part of bench/lanes that runs in the VM. It prints `@ [case, load, [amount]]` after each load."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -7,8 +7,6 @@ worker's peak memory and its longest event loop callback. The callback is measur
 other load on the machine does not affect.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

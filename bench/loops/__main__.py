@@ -9,8 +9,6 @@ Raft, disks and workers are omitted, because their cost does not depend on the n
 Two more swarms have a single service, of 100 and of `--replicas` tasks, which is drained and updated.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

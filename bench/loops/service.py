@@ -1,7 +1,5 @@
 """One large service for bench.loops: the control loops' cost for each task of an update or a drain."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from functools import partial

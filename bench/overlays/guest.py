@@ -1,7 +1,5 @@
 """The part of bench/overlays that runs in the VM. It prints `@ [case, measure, values]` lines."""
 
-from __future__ import annotations
-
 import bisect
 import json
 import logging

@@ -6,8 +6,6 @@ It boots Debian's kernel in `qemu -icount`, where the clock counts instructions,
 does not affect the result. docs/performance.md has the method and its limits.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

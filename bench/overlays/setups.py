@@ -1,7 +1,5 @@
 """The overlays that bench/overlays compares, each between one container on each of two hosts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

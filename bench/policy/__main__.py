@@ -6,8 +6,6 @@ Traffic crosses an unencrypted network between two hosts, where policy has the l
 thread sends and receives, and the networks with and without a policy take turns.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import struct

@@ -4,8 +4,6 @@ w1 is on a network with many services of ten rules, and w2 on one with a tenth a
 tenth service has a task on w3. Each sample is the mean of a change and its reversal.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

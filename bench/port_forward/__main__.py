@@ -6,8 +6,6 @@ The lab has a manager, a worker and an operator's machine. The ways alternate. A
 and then each process's peak memory is read. The database takes about 1.2 times the dump's size in TMPDIR.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -8,8 +8,6 @@ is probed as an encrypted one but has no SAs, so that any kernel will do: the ci
 The peers report traffic, so the worker probes at the rate of busy paths.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -9,8 +9,6 @@ sends all calls over one stream, and also with one RPC per call ("unary"). The c
 other load on the machine affects both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """An etcd cluster on loopback, with fsync and mutual TLS for peers and clients."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The cluster interface of bench/raft, and the load generator that all clusters share."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

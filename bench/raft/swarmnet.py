@@ -1,7 +1,5 @@
 """Managers on loopback with default settings, and clients with an operator's certificate."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -11,8 +11,6 @@ A second swarm has as many tasks in one service, on an encrypted network. One no
 CLI updates the whole service. The run fails if a worker is marked down meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -8,8 +8,6 @@ Three real managers keep their Raft logs on this disk. The workers are simulated
 few CPUs the workers slow the managers down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import tempfile

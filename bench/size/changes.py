@@ -1,7 +1,5 @@
 """Rows of bench/size for the cost of one more object, and for stalls of the leader's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

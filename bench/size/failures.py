@@ -1,7 +1,5 @@
 """Rows of bench/size for manager and worker failures, and their effect on healthy workers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

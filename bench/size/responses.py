@@ -1,7 +1,5 @@
 """Rows of bench/size for commands whose responses grow with the swarm."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pty

@@ -4,8 +4,6 @@ The state is as the control loops would have left it, so a restored swarm has no
 (tests/unit/repo/test_bench_size.py).
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """A swarm of any size for bench/size: three real managers, and processes of simulated workers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

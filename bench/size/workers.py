@@ -11,8 +11,6 @@ It prints one JSON object per line:
     beats_s    the longest heartbeat period of any worker
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

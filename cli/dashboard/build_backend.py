@@ -3,8 +3,6 @@
 A build hook cannot do that, because HATCH_BUILD_NO_HOOKS=1 must skip only the compiling.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

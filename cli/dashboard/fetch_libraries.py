@@ -7,8 +7,6 @@
 They come from the registry in NPM_CONFIG_REGISTRY or in npm's configuration files, or else from npm's own.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -8,8 +8,6 @@ An indented code block names no language, so its form decides how it is shown:
 - Any other block is output or a layout. It has neither highlighting nor a copy button.
 """
 
-from __future__ import annotations
-
 import html
 import re
 import textwrap

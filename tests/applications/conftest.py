@@ -1,7 +1,5 @@
 """A lab for each module, with the images in a registry and the encrypted network `apps`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial

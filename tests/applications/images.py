@@ -1,7 +1,5 @@
 """Images from the layers of `build-images`, and PostgreSQL's clients from the same layers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """A PostgreSQL server that records its starts, and a client that records its acknowledged rows."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -3,8 +3,6 @@
 `make test-applications` builds their layers first.
 """
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The network is not encrypted, so this runs on the host's kernel. It prints the rows after each event.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

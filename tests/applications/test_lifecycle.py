@@ -1,7 +1,5 @@
 """PostgreSQL in a stack keeps every acknowledged row through everyday commands and the backup recipe."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The attacks. Each may prepare the testbed, and yields one callable for each packet to send."""
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

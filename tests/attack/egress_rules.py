@@ -3,8 +3,6 @@
 They need no ESP, and run on the host's kernel or in qemu: user-mode-linux lacks their nftables families.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Attempts by a task to escape its sandbox, each with a control in which one protection is removed."""
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Attacks on lanes, and on a peer whose router rewrites its UDP port."""
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A task's lookups through `--dns`, while the host's gateway listens at the server's overlay address."""
 
-from __future__ import annotations
-
 import socket
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Pure builders for attack packets: VXLAN, ARP, neighbour discovery and ESP, intact or damaged."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Clients of a published port with sources. w2 forwards the port to network a's task on w1."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """One row of the attack table: an attack, run under background traffic, and its result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum

@@ -3,8 +3,6 @@
 docs/security-testing.md lists the Docker versions that were measured, and those whose source was read.
 """
 
-from __future__ import annotations
-
 import subprocess
 from functools import partial
 from itertools import chain

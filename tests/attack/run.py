@@ -20,8 +20,6 @@ During each attack, tasks send packets on two encrypted networks. All of these m
 is flushed or a host is restored from a snapshot.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

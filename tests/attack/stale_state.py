@@ -1,7 +1,5 @@
 """Attacks that use stale state: a reassigned address, and sequence numbers reverted by a snapshot."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """All attacks, with a few packets of each kind. `make attack` sends more."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A task tries to escape to its host. The test creates the files, sockets and keys that it targets."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -8,8 +8,6 @@
 w3 is the hostile worker: it has b's keys and none of a's. `x` is the hostile host. The victim is w1.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Spoofing under network policy. Honest tasks belong to `api`, which only `api` may reach."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

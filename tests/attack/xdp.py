@@ -1,7 +1,5 @@
 """A sender of frames through an AF_XDP socket (linux/if_xdp.h), which needs only CAP_NET_RAW."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

@@ -1,7 +1,5 @@
 """Run every benchmark with `--smoke`, so that a change cannot break one unnoticed."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

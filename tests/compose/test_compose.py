@@ -1,7 +1,5 @@
 """compose.yaml end to end: build the image, start the lab and use it, on a private Docker engine."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

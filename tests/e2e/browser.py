@@ -1,7 +1,5 @@
 """Debian's headless Chromium, controlled through the DevTools protocol over a pipe."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Run CLI commands in the test process, which is much faster than a process for each command."""
 
-from __future__ import annotations
-
 import io
 import os
 from contextlib import closing, redirect_stderr, redirect_stdout

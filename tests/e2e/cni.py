@@ -1,7 +1,5 @@
 """Bare network namespaces on lab hosts, attached through the CNI project's cnitool."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A lab of three managers and three workers on the current kernel, shared by several test modules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 

@@ -4,8 +4,6 @@ Run `python -m tests.e2e.dashboard_screenshots`. It needs Debian's optipng, beca
 compress better in a PNG without filters.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

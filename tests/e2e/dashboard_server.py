@@ -1,7 +1,5 @@
 """The real dashboard page and server, showing a synthetic swarm."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Check the tunnels that the dashboard shows for an encrypted network during a key rotation."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Search for keys in a process's memory, on a host's disk, in its kernel and in recorded assignments."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

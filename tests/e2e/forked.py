@@ -4,8 +4,6 @@ Imports cost a manager most of a CPU second, and the tests start about two hundr
 same `main` in a process of its own. Labs and benchmarks start managers as programs, and so cover start-up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

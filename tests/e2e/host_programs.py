@@ -4,8 +4,6 @@
 writable copy of that root, so they reach neither this machine's network nor its files or its D-Bus.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

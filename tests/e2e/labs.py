@@ -1,7 +1,5 @@
 """Helpers that operate a lab's swarm through the CLI, from outside the lab."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """swarmnet-manager as a real process on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -4,8 +4,6 @@ Usage: `python -m tests.e2e.old_certificate FOLDER KIND HOST`. FOLDER is a copy 
 and KIND is manager or worker. The output is a JSON object that maps each call to its outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

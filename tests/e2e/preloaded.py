@@ -1,7 +1,5 @@
 """The modules that the fork server in forked.py imports before it forks any manager."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from swarmnet.manager.main import prepare_grpc

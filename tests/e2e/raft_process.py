@@ -4,8 +4,6 @@ stdin:  `put WORD PADDING_BYTES`, `dump`
 stdout: `started`, `leads`, `follows`, `ok WORD`, `no WORD REASON`, `lines WORD...`
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

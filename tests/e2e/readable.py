@@ -1,7 +1,5 @@
 """Print every unary Control response that a client can get. Arguments: `FOLDER ADDRESS REF...`."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A swarmnet-manager that allows certificate lifetimes of seconds: `python -m tests.e2e.short_lived`."""
 
-from __future__ import annotations
-
 from swarmnet.core import limits
 
 setattr(limits, "MIN_CERTIFICATE_LIFETIME_S", 1)  # noqa: B010  the constant is Final

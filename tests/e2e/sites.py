@@ -1,7 +1,5 @@
 """Daemon processes that share one private network namespace, with the CLI connected to their sockets."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A small tmpfs that tests can fill to simulate a full disk."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

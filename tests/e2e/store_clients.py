@@ -1,7 +1,5 @@
 """The view from another host of a store's network, for tests of container runtimes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

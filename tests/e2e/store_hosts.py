@@ -1,7 +1,5 @@
 """A lab for cluster store mode: one host runs a key-value store, and the others run workers."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A store-mode lab with encrypted networks, whose hosts start with a released version. It needs ESP."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Collect the secrets of a swarm and its managers, so that tests can search for leaks."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Run the CLI on a pseudo-terminal, to test interactive commands."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty

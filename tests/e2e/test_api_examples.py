@@ -1,7 +1,5 @@
 """Run the examples of docs/api.md against a real manager, changing only the addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Manager processes: joining and leaving, restarts, and bad input on their ports."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Autolock: a restarted manager has no usable secret until an operator unlocks it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import partial

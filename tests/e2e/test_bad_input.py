@@ -1,7 +1,5 @@
 """Invalid commands against a real swarm exit with status 1, explain the error and change nothing."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

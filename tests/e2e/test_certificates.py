@@ -1,7 +1,5 @@
 """Certificates in a lab: root rotation causes no disruption, and old certificates are rejected."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

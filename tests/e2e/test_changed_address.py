@@ -1,7 +1,5 @@
 """A running worker whose host changes its IP address, as with DHCP."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.e2e.labs import Swarm, run_cli_on

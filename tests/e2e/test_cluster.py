@@ -1,7 +1,5 @@
 """Three managers, three workers and an unencrypted network: core features and failures, on any kernel."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Hosts without managers that share networks through a real etcd, tested through the CLI."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The CNI plugin on a network of a cluster store. tests/runtimes/test_store_mode.py has the faults."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.e2e.cni import Box, configure, hide_result_cache

@@ -1,7 +1,5 @@
 """An encrypted network in cluster store mode: ESP on the wire, and key rotation."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A rolling upgrade of store-mode hosts under traffic. FROM in the environment selects the old release."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Hosts without managers that share networks through ZooKeeper or Consul."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

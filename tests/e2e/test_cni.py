@@ -1,7 +1,5 @@
 """The CNI plugin on real workers, driven by cnitool. Debian's cnitool predates GC and STATUS."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

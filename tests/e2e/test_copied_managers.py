@@ -3,8 +3,6 @@
 No committed write is lost, and only one of two hosts with the same identity takes part in Raft.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

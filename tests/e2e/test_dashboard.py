@@ -1,7 +1,5 @@
 """The dashboard in a real browser against a real swarm, with all traffic to the browser recorded."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The dashboard of a lab in the ESP kernel, in a browser outside that kernel."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

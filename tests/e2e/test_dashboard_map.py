@@ -1,7 +1,5 @@
 """The dashboard's page in a real browser, against synthetic swarms."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A manager whose ports are flooded with idle, unauthenticated connections."""
 
-from __future__ import annotations
-
 import resource
 from pathlib import Path
 

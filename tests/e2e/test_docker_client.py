@@ -1,7 +1,5 @@
 """The docker CLI against a swarm through independent gateways, with and without running tasks."""
 
-from __future__ import annotations
-
 import re
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace

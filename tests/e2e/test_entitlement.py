@@ -3,8 +3,6 @@
 The tests search the worker's assignments, memory, disk and kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import time

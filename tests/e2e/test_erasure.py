@@ -1,7 +1,5 @@
 """The secret of a retired epoch soon disappears from every manager's files, even when they are decrypted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Events from real managers: none is lost with the leader, and refusals at any manager are recorded."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Real managers, and nodes whose certificates are expired, not yet valid or replaced."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A manager reports the worker on its own host to the leader."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc.aio

@@ -1,7 +1,5 @@
 """Services of images that are loaded from an archive, or pulled from a registry."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

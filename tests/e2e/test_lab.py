@@ -1,7 +1,5 @@
 """`swarmnet lab`: exit status, networking, cleanup and invalid arguments."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Run the recipe of docs/log-shipping.md with a real rsyslog, on the host of a lab's worker."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Managers that change their IP address are found again by other managers, workers and operators."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Hosts with both daemons join with one command, and are managed by name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.e2e.labs import Swarm, run_cli_on

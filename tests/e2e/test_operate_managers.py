@@ -1,7 +1,5 @@
 """Operating managers through the CLI: Raft status, leadership transfer, backup and recovery."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

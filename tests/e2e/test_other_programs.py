@@ -3,8 +3,6 @@
 Each worker has a different host profile, so the tests cover traffic between every pair of profiles.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`ps`, `logs`, `exec`, `info` and `doctor` for a node's own tasks, while the only manager is away."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

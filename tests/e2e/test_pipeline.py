@@ -1,7 +1,5 @@
 """Clients that pipeline calls over one stream while managers stop and restart."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator

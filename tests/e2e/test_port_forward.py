@@ -1,7 +1,5 @@
 """`swarmnet port-forward` from a machine outside the swarm."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """Three Raft processes that are killed with SIGKILL never lose an acknowledged write."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

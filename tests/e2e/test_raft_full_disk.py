@@ -3,8 +3,6 @@
 Writes fail with a clear reason, nothing is lost, and writes resume without a restart once there is space.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

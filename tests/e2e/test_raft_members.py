@@ -1,7 +1,5 @@
 """Raft over real mutual TLS: authorization, errors returned to clients, and membership changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

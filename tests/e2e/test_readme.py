@@ -1,7 +1,5 @@
 """Run the commands of the README verbatim. tests/install/try-guides runs those of the tutorial."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands of the manual and of `doctor` with the real firewalld and ufw, and the real networkd."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

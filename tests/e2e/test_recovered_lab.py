@@ -3,8 +3,6 @@
 `make drills` runs the same scenario on encrypted networks.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

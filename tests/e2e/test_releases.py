@@ -1,7 +1,5 @@
 """Months of releases on a small disk, with a worker that is killed while it changes its image store."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -4,8 +4,6 @@ Internal networks are in test_cluster.py, the rules of attached containers in te
 test_encrypted_swarm.py.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Iterator

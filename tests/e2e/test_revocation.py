@@ -1,7 +1,5 @@
 """Key revocation with real managers: a replaced key is rejected, and no legitimate manager is locked out."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

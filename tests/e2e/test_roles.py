@@ -1,7 +1,5 @@
 """Promotion and demotion with both daemons on every host, including daemons killed halfway through."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from typing import Any

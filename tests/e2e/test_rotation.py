@@ -1,7 +1,5 @@
 """Key rotation with unresponsive workers: they are reported, skipped at the deadline, and catch up later."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import pytest

@@ -1,7 +1,5 @@
 """`swarmnet run` with a registry image, and the way from a task to its host."""
 
-from __future__ import annotations
-
 import shutil
 from functools import partial
 from pathlib import Path

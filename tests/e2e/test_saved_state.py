@@ -1,7 +1,5 @@
 """A worker's saved keys: an auditor can derive them, a restart keeps them, and a restore reuses none."""
 
-from __future__ import annotations
-
 import json
 import re
 import struct

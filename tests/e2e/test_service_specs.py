@@ -1,7 +1,5 @@
 """Service options set through the CLI take effect in the tasks."""
 
-from __future__ import annotations
-
 from tests.e2e.labs import Swarm
 
 

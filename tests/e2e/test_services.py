@@ -1,7 +1,5 @@
 """Service updates, rollbacks, logs, secrets and exec, while daemons are killed."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

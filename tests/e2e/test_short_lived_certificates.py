@@ -1,7 +1,5 @@
 """Certificates that last seconds: daemons renew them repeatedly, or restart after they have expired."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Each row has an entry in STOLEN_ITEMS that takes the item from a real swarm and 
 contains. Each cell states which of the swarm's secrets are then found.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What an operator sees of a store-mode cluster: real workers and a real etcd, through the CLI."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tasks start and keep running when their worker's fork server dies."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A worker satisfies `node.role==manager` for as long as a manager runs on the same host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import pytest

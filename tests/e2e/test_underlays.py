@@ -1,7 +1,5 @@
 """The README's quick start on each layout of the lab. test_readme.py covers the flat one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The wheel's build says what it does, and needs no C compiler."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

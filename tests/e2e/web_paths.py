@@ -1,7 +1,5 @@
 """A web service on every worker, and every path to and from it. The host `client` serves port 9000."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from subprocess import CompletedProcess

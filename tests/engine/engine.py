@@ -1,7 +1,5 @@
 """A private Docker engine with a test image, isolated in a temporary directory and a network namespace."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

@@ -3,8 +3,6 @@
 It implements only what `docker pull` needs of https://distribution.github.io/distribution/spec/api/.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """A manager and two workers, each with a disk of its own, and both with one shared file system."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A store-mode lab with a Docker engine on h3, and the dual-stack network `blue` with a client on h1."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -1,7 +1,5 @@
 """Containers of a real engine on the networks of a cluster store, through restarts and outages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
 from functools import partial

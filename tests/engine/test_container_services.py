@@ -1,7 +1,5 @@
 """A service whose tasks are containers, on a node with a Docker engine, reached over the overlay."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

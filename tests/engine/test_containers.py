@@ -1,7 +1,5 @@
 """Tasks as containers of a real Docker engine, in a preconfigured network namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A worker whose engine has its data root on a disk of its own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.e2e.labs import Swarm

@@ -1,7 +1,5 @@
 """The docker CLI against the gateway with a real engine behind it: container commands pass through."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Task logs read from a real Docker engine."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`swarmnet migrate` against a real Docker swarm of one host. tests/migration has three."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Standalone containers on swarm networks, through the engine's own socket on a network-only worker."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`docker run --network` on a network of a cluster store. test_cluster_store.py has the faults."""
 
-from __future__ import annotations
-
 import pytest
 from tests.engine.store_host import running
 from tests.support.waiting import eventually

@@ -1,7 +1,5 @@
 """Run the routine of docs/store-migration.md on two hosts with real engines, and print its outage."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

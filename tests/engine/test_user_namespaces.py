@@ -1,7 +1,5 @@
 """An engine with userns-remap, whose containers cannot join a network namespace created by a worker."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

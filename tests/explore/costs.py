@@ -1,7 +1,5 @@
 """The seconds that the lines of a plan take, rounded from the logs of episodes on two cores."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _COMMAND_S: Final = 0.2

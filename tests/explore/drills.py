@@ -1,7 +1,5 @@
 """Rounds that most seeds have once, because independent draws would rarely line their steps up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from tests.explore import restart_drills, sick_drills, volume_drills, workload

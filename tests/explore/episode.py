@@ -3,8 +3,6 @@
 python -m tests.explore.episode FOLDER      reads FOLDER/plan.txt and writes FOLDER/result.json
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -6,8 +6,6 @@ Each [[fault]] of the file has a `name`, the `file` in which `new` replaces `old
 Count a fault as found only if the printed failure shows that effect.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

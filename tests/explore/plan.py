@@ -11,8 +11,6 @@
 `check` ends a round: it ends all faults, waits until the swarm has settled, and checks the invariants.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress

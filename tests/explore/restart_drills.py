@@ -1,7 +1,5 @@
 """Rounds in which tasks fail on a worker that has no leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

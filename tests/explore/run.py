@@ -10,8 +10,6 @@ Every third has ESP, in user-mode-linux if necessary, and every third of those a
 Four in five have busy hosts. README.md in this directory says how to read a failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

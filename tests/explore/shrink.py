@@ -1,7 +1,5 @@
 """Shortening of a failing plan. Each replay takes a lab, so the largest cuts are tried first."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Rounds in which a host is sick, or is lost under open connections."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """The model of role changes, restores and upgrades, without a lab."""
 
-from __future__ import annotations
-
 from functools import reduce
 
 import pytest

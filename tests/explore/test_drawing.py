@@ -1,7 +1,5 @@
 """What seeds and fixed plans cover, without a lab."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

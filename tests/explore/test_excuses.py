@@ -1,7 +1,5 @@
 """The table of excuses, without a lab. Each round begins at second 0, and its first line at second 10."""
 
-from __future__ import annotations
-
 import ast
 import re
 import socket

@@ -1,7 +1,5 @@
 """A few minutes of the explorer. `make explore` is the long run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The explorer's own logic, without a lab."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """The model of drains and updates of stateful services, without a lab."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

@@ -1,7 +1,5 @@
 """The model of restarts in place, without a lab. Each round's first line is at second 10."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

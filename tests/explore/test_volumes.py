@@ -1,7 +1,5 @@
 """The model of volumes, without a lab."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

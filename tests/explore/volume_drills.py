@@ -1,7 +1,5 @@
 """Drills that take a volume through the everyday commands which could lose or hide its data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 from typing import Final

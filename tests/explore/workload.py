@@ -1,7 +1,5 @@
 """The services that give a fault something to break, and the lines that supply what a swarm lacks of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import permutations, product
 from typing import Final

@@ -1,7 +1,5 @@
 """Random changes to valid samples: bytes, text, JSON or YAML values, and protobuf messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from random import Random

@@ -1,7 +1,5 @@
 """The checks that apply to every parser's errors."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager

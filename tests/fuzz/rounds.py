@@ -1,7 +1,5 @@
 """The fuzzing budget: the same inputs in every run, and more of them if FUZZ_SECONDS is set."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

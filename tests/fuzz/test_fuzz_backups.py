@@ -1,7 +1,5 @@
 """Fuzz backups: the encrypted envelope, and the header and state behind a valid key."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

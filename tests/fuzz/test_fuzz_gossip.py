@@ -4,8 +4,6 @@ Junk must leave the state unchanged, cost at most one decryption, and be counted
 SECONDS=600` runs each target for that long.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from functools import cache

@@ -4,8 +4,6 @@ Every path in a sample leads to a place in the test's directory, even if a parse
 come from fixed lists, and random bytes never reach them.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Fuzz the Pipeline stream: each call is answered once, or the stream ends with an error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

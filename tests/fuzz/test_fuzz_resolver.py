@@ -1,7 +1,5 @@
 """Fuzz the embedded DNS resolver: any query is either answered or ignored."""
 
-from __future__ import annotations
-
 import dns.message
 import dns.rrset
 from tests.fuzz.changes import damaged

@@ -3,8 +3,6 @@
 The files that a stack names are served from memory, so no changed path is ever opened.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import cache

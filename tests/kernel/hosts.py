@@ -4,8 +4,6 @@ A socket stays in the namespace in which it was created, so a test can act as an
 starting a process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

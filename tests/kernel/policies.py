@@ -1,7 +1,5 @@
 """A dual-stack network with a policy on lab hosts, described by its tasks and rules."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

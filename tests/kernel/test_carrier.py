@@ -1,7 +1,5 @@
 """A task's links have carrier by the time the task is reported as connected."""
 
-from __future__ import annotations
-
 import pytest
 from structlog.testing import capture_logs
 from tests.kernel.hosts import Lab, task_id

@@ -1,7 +1,5 @@
 """One task cannot exhaust the conntrack table or NAT ports that it shares with its host's other tasks."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """One published port cannot fill a conntrack table, and the worker names who does."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Load balancing of virtual IPs in a task's namespace, with the preferred NAT backend and the fallback."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

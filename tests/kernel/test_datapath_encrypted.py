@@ -1,7 +1,5 @@
 """Encrypted networks on a kernel with ESP: wire format, inbound filtering, key rotation and restarts."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Recovery from flushed SAs, including on a host where another program listens for XFRM acquires."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import threading

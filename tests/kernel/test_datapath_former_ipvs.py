@@ -1,7 +1,5 @@
 """Upgrade of a worker from the release that used IPVS. Debian's user-mode-linux supports IPVS."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from contextlib import ExitStack

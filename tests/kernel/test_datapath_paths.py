@@ -1,7 +1,5 @@
 """Underlay variants: IPv6, ESP in UDP, NAT between hosts, and MTUs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

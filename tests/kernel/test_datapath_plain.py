@@ -1,7 +1,5 @@
 """Unencrypted networks on any kernel: links, forwarding, restarts and removal."""
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

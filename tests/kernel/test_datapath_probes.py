@@ -1,7 +1,5 @@
 """Encryption probes between two hosts on a kernel with ESP: they confirm encryption and detect plaintext."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """SA lifetimes: the kernel reports the soft limit, and a recreated SA never repeats a sequence number."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

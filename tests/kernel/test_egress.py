@@ -1,7 +1,5 @@
 """Egress from tasks on any kernel: the traffic that is allowed and the traffic that is blocked."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from contextlib import ExitStack, closing

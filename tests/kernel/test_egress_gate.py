@@ -1,7 +1,5 @@
 """Tasks stay isolated when the host's firewall is flushed and no worker repairs it."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Name rules over time: rotating answers, eviction, and what learning lists."""
 
-from __future__ import annotations
-
 import socket
 from ipaddress import ip_address
 

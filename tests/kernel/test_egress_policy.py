@@ -1,7 +1,5 @@
 """Egress rules in the kernel: verdicts against the reference model, names, flows, restarts and repair."""
 
-from __future__ import annotations
-
 import random
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Packets that conntrack calls invalid or related, which must not bypass egress rules."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests marked `kernel` run on a kernel with ESP, and the ESP check detects it."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.cli.lab import kernel

@@ -1,7 +1,5 @@
 """The fallback to ESP in UDP on a real kernel: nonces, replays, and the sharing of UDP port 4500."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

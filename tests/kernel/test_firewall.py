@@ -1,7 +1,5 @@
 """Coexistence of swarmnet's firewall rules with each other and with the rules of other software."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Recorded flows are complete, and outlast the tasks, tables and workers that saw them."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 from dataclasses import replace

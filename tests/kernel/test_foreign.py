@@ -1,7 +1,5 @@
 """Interfaces in another runtime's namespace: they come and go singly, and the inside is the container's."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A task cannot exhaust its host's IP reassembly memory, and its complete packets still pass."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import struct

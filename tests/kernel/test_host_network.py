@@ -1,7 +1,5 @@
 """The data path within a host's own network: source routing, the VXLAN port, egress NAT and its quotas."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 The flows of the host's other programs expire after the host's own timeout.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Callable

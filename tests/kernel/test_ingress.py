@@ -1,7 +1,5 @@
 """Only the routing mesh reaches a task on the ingress network, and only on its published ports."""
 
-from __future__ import annotations
-
 import select
 import socket
 import subprocess

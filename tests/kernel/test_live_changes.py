@@ -1,7 +1,5 @@
 """A running network is encrypted, or changes its MTU, and no state in between loses a packet."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket

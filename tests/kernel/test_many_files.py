@@ -1,7 +1,5 @@
 """nftables updates in a worker with more open files than select(2) supports."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Final

@@ -1,7 +1,5 @@
 """A thread's return to its own network namespace, in a process that has lost the privilege for it."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

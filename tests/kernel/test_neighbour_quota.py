@@ -1,7 +1,5 @@
 """A task that sends to unassigned addresses uses only a few entries of the kernel's neighbour table."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """A worker raises the host's neighbour table limits so that all tasks fit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

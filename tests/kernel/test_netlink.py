@@ -1,7 +1,5 @@
 """Netlink batches, route listing, namespace cleanup and firewall change detection, on any kernel."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """ESP offload: no batches by default, and with the option, nonces at the wrap, counters and guards."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """A change of policy is right for open TCP connections and UDP flows, whichever end sends next."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """Network policy in the kernel: verdicts, replies, identities, restarts and recorded flows."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """The port filter's verdicts on real frames, in both linear and non-linear socket buffers."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import socket

@@ -1,7 +1,5 @@
 """Source MAC enforcement on task ports: by bridge port locking, or by a filter on kernels without it."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

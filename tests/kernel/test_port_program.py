@@ -1,7 +1,5 @@
 """The port filter, run by the kernel, gives the same verdicts as the model that the unit tests use."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

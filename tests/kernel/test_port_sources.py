@@ -1,7 +1,5 @@
 """The sources of published ports in each firewall back end, compared with the reference model."""
 
-from __future__ import annotations
-
 import random
 import select
 import socket

@@ -1,7 +1,5 @@
 """Published ports on any kernel, in host mode and through the routing mesh."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

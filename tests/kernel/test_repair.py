@@ -1,7 +1,5 @@
 """Each kind of kernel object is restored and reported after another program deletes or alters it."""
 
-from __future__ import annotations
-
 import errno
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Swarm names beside the DNS server of a container's runtime, with stand-ins for Docker's and Podman's."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Who pays for the cleanup after a backend's removal, and what a late or failed cleanup does."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Task file mounts on Debian's kernel, which cannot bind-mount a single file from a detached tree."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.worker.orchestrator.process.test_executor import BLOBS, Bench, bench, namespace
 

@@ -1,7 +1,5 @@
 """Frames from AF_XDP sockets, which skip every hook in the sender's namespace."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from functools import partial

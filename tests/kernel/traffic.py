@@ -1,7 +1,5 @@
 """Traffic that must survive a change of its network: small and full-size datagrams, and open TCP streams."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

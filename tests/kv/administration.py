@@ -1,7 +1,5 @@
 """What an operator does to a store with its own tools. The permissions are those of docs/store-access.md."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from collections.abc import AsyncIterator, Iterator

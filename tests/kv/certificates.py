@@ -1,7 +1,5 @@
 """ECDSA P-256 test certificates for stores that require TLS."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path

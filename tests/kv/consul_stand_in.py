@@ -5,8 +5,6 @@ See https://developer.hashicorp.com/consul/api-docs/kv, /txn and /session. Debia
   Run: python consul_stand_in.py HOST PORT [FOLDER with certificates]
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import sys

@@ -1,7 +1,5 @@
 """A store-mode host without a data path, for tests and benchmarks."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable

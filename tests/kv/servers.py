@@ -4,8 +4,6 @@ With `tls`, a directory from `write_certificates`, a server requires TLS and a c
 in the environment to use a real Consul binary, as `make test-nightly` does; by default a fake is used.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Permissions, the renewal of credentials, and the errors of a store that answers but refuses."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """The loss of one of three servers. A stopped process, like one without power, neither answers nor resets."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

@@ -1,7 +1,5 @@
 """The cluster store clients against real etcd and ZooKeeper servers and a fake Consul."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

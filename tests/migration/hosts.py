@@ -1,7 +1,5 @@
 """Three lab hosts that run a real Docker swarm. On each, `docker` and `swarmnet` work as on a server."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The image of stack.yml: Debian's PostgreSQL, and a web server that writes to it."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Move a real Docker swarm to swarmnet with the commands of docs/migration.md, while clients write rows."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A client that keeps adding rows to a stack through every host's published port, and a tap on the wire."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import time

@@ -1,7 +1,5 @@
 """The intended differences between a process task and a container. The manual's table has a row for each."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple

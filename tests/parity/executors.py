@@ -1,7 +1,5 @@
 """Runs one service in either executor, and collects the facts of its task."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The parser of probe.sh's output. It keeps what an application can depend on, so no inode numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The compared images: busybox, the probe, and the files that common images have."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

@@ -3,8 +3,6 @@
 Every layer has content of its own, because an engine does not read one that it has already unpacked.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import tarfile

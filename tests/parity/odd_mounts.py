@@ -1,7 +1,5 @@
 """Mounts that no generated service has. Each list is one service's, and they run in this order."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

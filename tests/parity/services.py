@@ -1,7 +1,5 @@
 """The generator of compared services. A seed gives an image's settings and a service's options."""
 
-from __future__ import annotations
-
 import signal
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -3,8 +3,6 @@
 SERVICES=500 compares more of them, and SEED=n starts at that seed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import resource

@@ -1,7 +1,5 @@
 """`stats` agrees with `docker stats`, for a process task and for a container."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

@@ -6,8 +6,6 @@ Needs root. COMMAND is that release's `swarmnet`; by default it is installed und
 holds the private keys of a throwaway swarm. Record each release once, and never replace its archive.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

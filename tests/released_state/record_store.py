@@ -6,8 +6,6 @@ Needs root, and boots a kernel with ESP if this one has none. The file holds the
 Record each release once, and never replace its file.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 import subprocess

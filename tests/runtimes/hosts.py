@@ -1,7 +1,5 @@
 """Real Podman and Nomad on two lab hosts. `make test-runtimes` installs them. Nothing is pulled."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping, Sequence

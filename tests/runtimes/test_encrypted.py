@@ -1,7 +1,5 @@
 """Containers on an encrypted network through key rotations."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

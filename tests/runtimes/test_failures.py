@@ -1,7 +1,5 @@
 """Attached containers through a drain, a restart of the worker, and the loss of the managers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Single containers of Podman and Nomad beside a swarm service."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

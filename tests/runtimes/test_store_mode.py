@@ -1,7 +1,5 @@
 """Containers of cnitool and Podman on a network of a cluster store, through restarts and outages."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import nullcontext

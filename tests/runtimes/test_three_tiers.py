@@ -6,8 +6,6 @@
 For each request, a tier answers with its name and the answers of the next tiers, which it finds by name.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -13,8 +13,6 @@ A trace lists each node's events, then each node's view if it changed. `SCENARIO
 tests/scenarios` regenerates the traces: review the diff before you commit it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An in-memory gossip cluster with fake clocks, on a network that drops, duplicates, reorders and splits."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace

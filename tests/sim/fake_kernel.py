@@ -4,8 +4,6 @@ It stores the messages unchanged and returns them in dumps. `before` is called a
 a test can check invariants or kill the worker.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Callable, Iterable, Sequence

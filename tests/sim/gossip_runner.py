@@ -1,7 +1,5 @@
 """Run gossip simulations. `make sim NODES=1000 SEED=7` traces one; `make sim SEEDS=1000` runs many."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

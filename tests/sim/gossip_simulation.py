@@ -1,7 +1,5 @@
 """A seeded simulation of a gossip cluster: random faults, then recovery, then a check of the invariants."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

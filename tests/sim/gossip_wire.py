@@ -1,7 +1,5 @@
 """The simulated network between gossip nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from random import Random

@@ -13,8 +13,6 @@ The nodes are not modified, and all other packets are lost at the usual rate.
 test_gossip_years.py compares the results with a simulation that skips nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import log
 from random import Random

@@ -3,8 +3,6 @@
 Seeds are independent, so a long run can be split into parts: `SEEDS=5 FIRST=6`.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

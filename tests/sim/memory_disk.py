@@ -1,7 +1,5 @@
 """An in-memory disk that simulates power loss: unsynced writes may be complete, partial or missing."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

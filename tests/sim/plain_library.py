@@ -4,8 +4,6 @@ The globals that library.py replaces are restored for the duration of a test. Th
 journal, meta and dump files. A kill leaves the page cache intact, as SIGKILL does.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Faults and operator actions for a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial

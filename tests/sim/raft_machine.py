@@ -1,7 +1,5 @@
 """A simulated machine: a disk that outlives its processes, and a manager's engine that runs on it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ A stream delivers in order or breaks, losing the messages in flight. A harsh net
 rules out: it reorders, duplicates, and delivers messages from streams that broke long ago.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import permutations

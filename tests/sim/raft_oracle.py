@@ -1,7 +1,5 @@
 """Raft's safety invariants, checked after each action of a simulated manager."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Collection, Mapping

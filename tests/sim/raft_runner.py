@@ -1,7 +1,5 @@
 """Runs Raft simulations: `make sim-raft SEEDS=10000` on all cores, or `make sim-raft SEED=7` with a trace."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -4,8 +4,6 @@
 state, and no invariant of raft_oracle.py was violated.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The clock, randomness and event trace of a simulated cluster, all determined by the seed."""
 
-from __future__ import annotations
-
 import heapq
 import zlib
 from collections import deque

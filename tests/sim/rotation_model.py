@@ -4,8 +4,6 @@ Arguments are switches for one other search of rotation.pml:
 python -m tests.sim.rotation_model -DUNTIMED -DROTATIONS=3
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

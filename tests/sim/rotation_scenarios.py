@@ -4,8 +4,6 @@ make sim-rotation SEEDS=2000    random runs; a failing one prints its seed
 make sim-rotation SEED=7        run that seed, and print its events if it fails
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

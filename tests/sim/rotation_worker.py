@@ -1,7 +1,5 @@
 """A simulated worker: the real agent, data path, ledger and sealer on an in-memory kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -15,8 +15,6 @@ These invariants are checked after every event and before every change to any ke
   secrets     the managers keep exactly one secret for each live epoch, and no others
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from itertools import permutations

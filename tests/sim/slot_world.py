@@ -1,7 +1,5 @@
 """The leader's orchestration loops with simulated hosts, whose processes outlive their contact with it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from tests.unit import local_raft as local

@@ -1,7 +1,5 @@
 """The code conforms to encrypting.pml: spin's random runs are replayed against the leader and the workers."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -5,8 +5,6 @@ after each forgery, all honest nodes see the true state. No honest node is decla
 accepts an endpoint that the managers did not sign for its node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """A worker is partitioned until both sides declare each other dead, and the cluster recovers afterwards."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """With pair keys, an owner sends its updates to all peers, which check its signature only to pass them on."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

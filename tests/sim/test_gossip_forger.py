@@ -3,8 +3,6 @@
 n002 is the forger, n001 has an endpoint and is the victim, and n000 and n003 observe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace

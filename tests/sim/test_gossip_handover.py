@@ -1,7 +1,5 @@
 """A service with a running task has a backend on every node, whichever updates have arrived there."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.sim.cluster import NETWORK, settled, signed

@@ -1,7 +1,5 @@
 """Gossip switches to pair keys without losing members, and keeps working with 0.1.0 nodes."""
 
-from __future__ import annotations
-
 from tests.sim.cluster import NETWORK, Cluster, paired_epochs
 
 from swarmnet.core.network.gossip.limits import MAX_OWN_DELTAS

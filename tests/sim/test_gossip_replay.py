@@ -1,7 +1,5 @@
 """Captured datagrams are never accepted again, even after a restart."""
 
-from __future__ import annotations
-
 from tests.sim.cluster import NETWORK, Cluster
 
 TIMES = 20_000

@@ -1,7 +1,5 @@
 """A node's view of other nodes' endpoints while nodes restart, and leave or join the network."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -3,8 +3,6 @@
 20% loss gives enough events to compare, and a tiny suspicion timeout causes false deaths.
 """
 
-from __future__ import annotations
-
 from math import sqrt
 from statistics import mean, stdev
 

@@ -1,7 +1,5 @@
 """Leases under crashes of the worker, the runtime, the host and the managers. LEASE_SEEDS=N runs more."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

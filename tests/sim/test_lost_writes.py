@@ -3,8 +3,6 @@
 Each runs twice: the plain library must fail, which validates the scenario, and the engine must pass.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from collections.abc import Callable, Sequence

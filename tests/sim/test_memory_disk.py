@@ -1,7 +1,5 @@
 """The simulated disk loses exactly what a real disk may lose."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from random import Random

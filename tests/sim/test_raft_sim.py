@@ -3,8 +3,6 @@
 A failing test names its seed; `make sim-raft SEED=<seed>` prints the trace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

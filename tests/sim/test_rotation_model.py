@@ -1,7 +1,5 @@
 """The rotation code conforms to rotation.pml: spin's random runs are replayed against the pure core."""
 
-from __future__ import annotations
-
 import subprocess
 from collections import Counter
 from collections.abc import Iterator

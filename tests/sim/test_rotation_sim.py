@@ -3,8 +3,6 @@
 A failing run prints its seed, and `make sim-rotation SEED=<seed>` reproduces it.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

@@ -4,8 +4,6 @@ Each of the orchestrator's incremental passes must decide as a new leader's full
 SLOT_SEEDS=N runs more seeds, and SEED=N one of them.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from random import Random

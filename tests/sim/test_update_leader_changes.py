@@ -4,8 +4,6 @@ The control loops are stateless, so a new leader is simply the next pass. The te
 not atomic: two tasks in one slot, more slots down than allowed, or an update that never ends.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The check that the names in docs/audit.md exist, and that `.ci/run` runs its tests."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Collection, Iterator

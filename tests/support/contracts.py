@@ -1,7 +1,5 @@
 """Contract types for import-linter that it does not provide. pyproject.toml configures them."""
 
-from __future__ import annotations
-
 import ast
 import re
 from abc import abstractmethod

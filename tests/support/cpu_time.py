@@ -3,8 +3,6 @@
 rusage omits a lab's daemons: they end with their PID namespace, and nobody waits for them.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Iterator

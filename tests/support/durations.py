@@ -1,7 +1,5 @@
 """A pytest plugin that writes each test's wall time to a file, as soon as the test ends."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Read a worker's private pair keys from its run directory, as root on its host can."""
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Disk faults of a lab's hosts. `swarmnet.lab` has the faults of daemons and of the network."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Unauthenticated clients that connect to a port and send nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

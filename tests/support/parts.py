@@ -1,7 +1,5 @@
 """A part of a make target's tests: one pytest run, selected by paths and markers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection
 from dataclasses import dataclass

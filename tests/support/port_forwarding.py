@@ -1,7 +1,5 @@
 """`swarmnet port-forward` on a lab's host."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Free TCP ports for servers that tests start."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

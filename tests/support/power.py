@@ -1,7 +1,5 @@
 """A simulated power failure, which only data synced with fsync or fdatasync survives."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

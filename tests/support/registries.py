@@ -1,7 +1,5 @@
 """Registries for tests, on loopback or inside a lab: Debian's docker-registry and its images."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

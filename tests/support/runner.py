@@ -1,7 +1,5 @@
 """Runs the parts of a target side by side, with no more labs at once than the cores can serve."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A capture of the IPv4 frames on a lab's underlay. Each is seen once, where it enters the bridge."""
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

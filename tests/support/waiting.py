@@ -1,7 +1,5 @@
 """Waiting for a condition, with a time limit."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The order that the product's timeouts must have. This is not in tests/unit, which lengthens them."""
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """Helpers that run the docker CLI and a `swarmnet docker-api` gateway for it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The separate virtual environment for docker's SDK and Ansible, which is created on first use."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

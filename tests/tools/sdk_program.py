@@ -3,8 +3,6 @@
 The arguments are options of the network that it creates. With the argument `run`, it also waits for tasks.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

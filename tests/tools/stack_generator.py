@@ -1,7 +1,5 @@
 """A seeded generator of stack files, which combines the keys and spellings in stack_values.txt."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A swarm to deploy stacks to, and snapshots of it that do not depend on IDs or creation order."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from functools import partial

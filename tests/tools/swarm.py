@@ -1,7 +1,5 @@
 """An in-process swarm for docker's tools, with the full manager API but nothing that starts tasks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Everyday commands behave as on a docker swarm, with each release of the docker CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """docs/docker-options.md has every option that docker's own help lists."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from concurrent.futures import ThreadPoolExecutor

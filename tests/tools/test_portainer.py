@@ -3,8 +3,6 @@
 No package registry has Portainer itself, so the requests follow its source code.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Docker's Python SDK and Ansible's modules, which use their own API clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

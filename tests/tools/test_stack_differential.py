@@ -4,8 +4,6 @@ STACKS=2000 runs more of them, and SEED=n starts at that seed. With a client bef
 merges and the spellings whose meaning has changed since.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

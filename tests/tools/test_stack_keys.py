@@ -1,7 +1,5 @@
 """The test stack files cover every key that public stack files use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

@@ -3,8 +3,6 @@
 Each file is deployed, deployed again, changed, pruned and removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

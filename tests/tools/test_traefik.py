@@ -1,7 +1,5 @@
 """Traefik discovers a swarm's services and their tasks by labels."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 `make test-docker-tools` also runs these tests in the ESP kernel, with encrypted networks.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

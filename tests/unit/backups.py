@@ -1,7 +1,5 @@
 """A swarm's snapshot, and a restore of it that stops short of starting the manager."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path

@@ -2,8 +2,6 @@
 OpenSSL.
 """
 
-from __future__ import annotations
-
 import pytest
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 

@@ -5,8 +5,6 @@ A test of a timeout sets it itself, with `monkeypatch` or `keep_grpc_timeout`.
 Compiled modules keep their constants.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Test helpers: the control API on a store without Raft, and request builders."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Synthetic swarms of any size for dashboard tests."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

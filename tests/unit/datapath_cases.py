@@ -1,7 +1,5 @@
 """Builders of desired data path states for tests."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 from swarmnet.core.network.datapath.desired import (

@@ -1,7 +1,5 @@
 """A dispatcher whose loops run on a store without Raft, and workers that open sessions with it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

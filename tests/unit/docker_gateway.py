@@ -1,7 +1,5 @@
 """An in-process Engine API server backed by a real manager API, and an HTTP client for it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Recorded requests of Docker clients and the responses of a real engine (20.10, API 1.41)."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A fake of the host's addresses and routes."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_network
 
 import pytest

@@ -3,8 +3,6 @@
 Tests against a real engine are in tests/engine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import struct

@@ -1,7 +1,5 @@
 """Fake daemons for CLI tests: real gRPC servers on unix sockets, with scripted responses."""
 
-from __future__ import annotations
-
 import queue
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

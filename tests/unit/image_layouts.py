@@ -1,7 +1,5 @@
 """Builders of image layers and OCI layouts for tests."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """An in-memory swarm of one manager, for testing control loops without Raft, disks or clocks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 

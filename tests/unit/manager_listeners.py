@@ -1,7 +1,5 @@
 """A manager's three gRPC servers on loopback with a fake swarm behind them, and test certificates."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable

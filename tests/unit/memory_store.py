@@ -1,7 +1,5 @@
 """An in-memory key-value store for several clients, with injectable faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from itertools import count

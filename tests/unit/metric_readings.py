@@ -1,7 +1,5 @@
 """Readings that fill every metric family of the daemons; also the source of docs/metrics.md."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An in-memory worker session that records its assignments and sends what the test asks for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """docs/docker-options.md as rows: what swarmnet makes of each option of docker's commands."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final, NamedTuple

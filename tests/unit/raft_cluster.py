@@ -1,7 +1,5 @@
 """A test cluster of restartable Raft nodes in one process, with real mutual TLS on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Entries, small journals and snapshots for tests of Raft's storage."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmnet.api.v1 import raft_pb2 as raft

@@ -1,7 +1,5 @@
 """Decryption of a Raft directory, as by someone who has its files and the key-encryption key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path

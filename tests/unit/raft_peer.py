@@ -1,7 +1,5 @@
 """A scripted Raft peer, for sending messages that a real manager would not."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import struct

@@ -3,8 +3,6 @@
 Their clock is frozen and the library's timers never expire, so tests do not depend on this machine's speed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A release that words its messages differently."""
 
-from __future__ import annotations
-
 from types import FunctionType
 
 from swarmnet.core.compat import wording

@@ -1,7 +1,5 @@
 """A fixed sample swarm: objects of each kind, and responses to every read-only rpc."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import count

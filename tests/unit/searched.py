@@ -1,7 +1,5 @@
 """Searches files for secrets in raw, hex and base64 form."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from pathlib import Path

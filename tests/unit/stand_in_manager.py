@@ -1,7 +1,5 @@
 """A fake manager for worker tests: real TLS and certificates, with a scripted dispatcher."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Simulated workers that immediately do what the state asks, and helpers to update a service on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tests.support.permissive import trusting_orchestrator

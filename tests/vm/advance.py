@@ -1,7 +1,5 @@
 """Move the sequence numbers of all live SAs to one host: `advance.py ITS_ADDRESS NUMBER OWN_ADDRESS`."""
 
-from __future__ import annotations
-
 import struct
 import sys
 

@@ -1,7 +1,5 @@
 """Boots the two VMs once for each test file. `make test-vm` builds the image and the package first."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

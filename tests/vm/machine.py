@@ -1,7 +1,5 @@
 """A qemu VM that boots the image of `build-image` and runs commands through qemu's guest agent."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shlex

@@ -1,7 +1,5 @@
 """A swarm on two VMs, set up by the README's commands: a manager and a worker on vm1, a worker on vm2."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """A Docker container on an encrypted network, through a reboot of its host. Docker runs on vm2."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Debian package on a stock kernel under systemd. The tests share one swarm and run in this order."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Reboots of hosts that reach each other only over WireGuard, set up as in docs/underlay.md."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """Requests to a service that has one replica on each VM."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 

@@ -1,7 +1,5 @@
 """The only link of the two VMs: a relay of Ethernet frames on loopback that records and injects frames."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

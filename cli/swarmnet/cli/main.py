@@ -3,8 +3,6 @@
 Subcommands are imported on first use, to keep start-up fast.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """gRPC channels to daemons, with their keepalives. gRPC is imported with the first channel."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from swarmnet.core.errors import InvalidArgument

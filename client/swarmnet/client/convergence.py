@@ -1,7 +1,5 @@
 """Progress of a service towards its desired number of running tasks."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from typing import Final, Protocol, Self, TypeAlias

@@ -1,7 +1,5 @@
 """A client's certificate and key, and their files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

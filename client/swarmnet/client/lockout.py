@@ -1,7 +1,5 @@
 """The reasons for which a manager and a client refuse each other's certificates."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """A client's connection to one of several managers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import aclosing, contextmanager

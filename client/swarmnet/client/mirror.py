@@ -1,7 +1,5 @@
 """A local copy of some kinds of objects, kept equal to the swarm's by lists and watch events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Refusal of the requests that a manager of an older release would accept but not honour."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message

@@ -4,8 +4,6 @@ Calls made in one iteration of the event loop, or while the previous message is 
 one message. Followers also use this to forward requests to the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A client that is limited to what a read-only certificate allows, whatever credentials it has."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterable
 from contextlib import aclosing
 from typing import Any

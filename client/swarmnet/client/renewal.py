@@ -1,7 +1,5 @@
 """Renewal of a client's certificate, once or in the background. The managers decide when it is due."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Code that changes the state need not know about events. They cover keys and thei
 events (create, update, remove), and rotations of join tokens and the root.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 

@@ -1,7 +1,5 @@
 """Encryption and decryption of backup files. backup.proto specifies the format; the state is opaque here."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

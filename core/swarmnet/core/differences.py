@@ -4,8 +4,6 @@ Unchanged items are skipped by identity without running Python code, so a few ch
 take about a tenth of a millisecond to find.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress, count, filterfalse
 from operator import is_not

@@ -30,8 +30,6 @@
 The message says what failed and why; `hint` says what the operator should do. Neither may contain a secret.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import ClassVar, Self
 

@@ -1,7 +1,5 @@
 """HKDF-SHA256 (RFC 5869) without salt, used for all key derivation."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cryptography.hazmat.primitives.hashes import SHA256

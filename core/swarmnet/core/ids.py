@@ -1,7 +1,5 @@
 """Object ids (128 random bits as 25 base36 digits, as in docker swarm) and name validation."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.core.errors import InvalidArgument

@@ -3,8 +3,6 @@
 Each name ends with its unit. A request that exceeds a limit raises ResourceExhausted and changes nothing.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # Formats. An SPI consists of network index, node index and epoch. VNI: RFC 7348. ESP: RFC 4303 and 4106.

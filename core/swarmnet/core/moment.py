@@ -5,8 +5,6 @@ another manager becomes the leader. A loop that waits for such a time therefore 
 monotonic clock.
 """
 
-from __future__ import annotations
-
 from typing import Self
 
 

@@ -3,8 +3,6 @@
 A worker's reconciliation pass runs on the event loop and covers thousands of endpoints, of which few change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Generic, ParamSpec, TypeVar
 

@@ -4,8 +4,6 @@ Only this module knows all of them. A reader imports just the index that it need
 `state.get_index(Index)`, so the network can use the store without depending on the orchestrator.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types

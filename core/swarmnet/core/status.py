@@ -3,8 +3,6 @@
 As in https://google.aip.dev/193, it has the domain "swarmnet", a stable reason, and the metadata key "hint".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 

@@ -2,8 +2,6 @@
 restored from a snapshot. A live migration or a pause does not count as a restore.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

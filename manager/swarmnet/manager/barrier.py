@@ -1,7 +1,5 @@
 """Batching of Raft read barriers among concurrent callers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -4,8 +4,6 @@ Transitions run one at a time, and enter their target state last. If one fails a
 something, the state directory decides the state, as it does after a kill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The states of the manager daemon, and what it reports and refuses in each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import ClassVar, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Aggregation of frequent audit events: equal events within a time window become one event with a count."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Sequence

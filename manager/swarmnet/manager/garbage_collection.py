@@ -4,8 +4,6 @@ An ended gRPC stream is in a reference cycle, and may hold a connection, such as
 Python collects only as objects accumulate, so a quiet manager would keep that connection for hours.
 """
 
-from __future__ import annotations
-
 import gc
 from typing import Final
 

@@ -4,8 +4,6 @@ The interceptor sets it from the peer's certificate, from a forwarding manager's
 for the unix socket.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum

@@ -1,7 +1,5 @@
 """Random IDs for new objects."""
 
-from __future__ import annotations
-
 import secrets
 
 from swarmnet.core.ids import make_id

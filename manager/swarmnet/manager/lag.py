@@ -1,7 +1,5 @@
 """Measures event loop lag, which delays every stream, heartbeat and command of this manager."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

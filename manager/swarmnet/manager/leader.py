@@ -1,7 +1,5 @@
 """The leader's work: all control loops, started and stopped together."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator

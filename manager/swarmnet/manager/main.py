@@ -1,7 +1,5 @@
 """The swarmnet-manager command."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

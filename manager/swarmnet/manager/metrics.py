@@ -1,7 +1,5 @@
 """The manager's Prometheus metrics: Raft, event loop lag and swarm objects."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import InitVar, dataclass, field

@@ -4,8 +4,6 @@ A command is judged by its changes, so the rule covers every API call and contro
 replaced on its own account, so a crash loop soon has nothing left to write.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import store_pb2 as store

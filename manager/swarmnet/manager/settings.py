@@ -1,7 +1,5 @@
 """A manager's startup settings, and the addresses that it advertises."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Helpers that split long work into time slices, so that the event loop stays responsive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from typing import Final, TypeVar

@@ -3,8 +3,6 @@
 Everything here runs on the event loop's thread. Control loops communicate only through the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

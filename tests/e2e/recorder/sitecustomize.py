@@ -3,8 +3,6 @@
 $SWARMNET_TEST_RECORD holds one file per node: serialized Assignments, each prefixed by its length (u32).
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import sys

@@ -1,7 +1,5 @@
 """Nodes that cannot run their tasks for a while. These actions judge the swarm during the absence."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

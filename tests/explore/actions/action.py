@@ -1,7 +1,5 @@
 """The base of all actions. An action is one line of a plan: a verb and its arguments."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, ClassVar, Final, TypeVar

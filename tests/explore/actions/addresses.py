@@ -1,7 +1,5 @@
 """Actions on fixed addresses. `--network=name=n1,ip=ADDRESS,ip6=ADDRESS` gives them to a service."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Administration of the whole swarm: roles, the root certificate, backups and the rolling upgrade."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

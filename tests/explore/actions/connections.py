@@ -1,7 +1,5 @@
 """Open connections to tasks that go away (docs/network-reference.md, "Connections to a lost task")."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

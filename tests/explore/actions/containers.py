@@ -1,7 +1,5 @@
 """Actions on containers that attach through CNI."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

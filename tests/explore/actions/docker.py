@@ -1,7 +1,5 @@
 """Actions on a Docker engine and its containers, in a lab with `engine=1` (docs/docker.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

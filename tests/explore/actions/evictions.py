@@ -1,7 +1,5 @@
 """Drains, changed constraints and shutdowns that are watched to their end, under requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Faults of daemons, links and kernels, and the actions that end them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final

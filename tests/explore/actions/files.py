@@ -1,7 +1,5 @@
 """Actions on secrets and configs (docs/services.md, "Secrets and configs")."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Health checks that fail (docs/services.md, "Health checks"). These actions judge the swarm meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 

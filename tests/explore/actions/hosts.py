@@ -1,7 +1,5 @@
 """Faults of all managers at once, and of hosts' clocks, disks and addresses. Only a soak has the latter."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 

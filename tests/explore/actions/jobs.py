@@ -1,7 +1,5 @@
 """Actions on jobs (docs/services.md, "Jobs"). A job's tasks run until `job finish`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The schedule of key rotations."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action

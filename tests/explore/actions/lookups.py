@@ -1,7 +1,5 @@
 """Actions of the tasks themselves (docs/egress-policy.md, "Names over time")."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

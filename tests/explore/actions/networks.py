@@ -1,7 +1,5 @@
 """Actions on networks and their keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

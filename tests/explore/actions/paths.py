@@ -1,7 +1,5 @@
 """Workers that gossip, but whose tunnels are dead or new. These actions judge the swarm meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Hosts that shut down, lose power and boot (docs/labs.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Drains that meet a stateful service of which some slots are down already."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.absences import AwaitSilence, Maintain

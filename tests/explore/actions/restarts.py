@@ -1,7 +1,5 @@
 """Tasks that fail while their worker has no leader. The action judges the swarm meanwhile."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action

@@ -1,7 +1,5 @@
 """Random policy rules, and the effect of the options that add and remove them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Actions on services and their tasks."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Hosts with a sick disk or a lossy link (docs/sick-hosts.md). `sick_drills.py` lines these actions up."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action, require_calm

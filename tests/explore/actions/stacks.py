@@ -1,7 +1,5 @@
 """Actions on a stack (docs/stacks.md). Its services are like all others, so any action may change them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Conntrack tables that are nearly full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

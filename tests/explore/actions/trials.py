@@ -1,7 +1,5 @@
 """Trials of scheduling, updates, restarts, names and clients, on services of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 

@@ -1,7 +1,5 @@
 """Updates that are watched to their end (docs/services.md, "Rolling updates" and "Rollbacks")."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Actions on volumes (docs/volumes.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Checks of what the swarm runs and reports while a node cannot run its tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Commands that would give a fixed address to two tasks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A backup, and its restore after the loss of all managers (docs/recovery.md)."""
 
-from __future__ import annotations
-
 import secrets
 
 from tests.explore.driver import requests

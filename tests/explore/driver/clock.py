@@ -1,7 +1,5 @@
 """Independently adjustable wall clocks for a lab's hosts, implemented by preloading clock.c."""
 
-from __future__ import annotations
-
 import os
 import struct
 import subprocess

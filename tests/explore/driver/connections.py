@@ -1,7 +1,5 @@
 """Checks of open TCP connections, through virtual IPs and published ports, to tasks that go away."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator

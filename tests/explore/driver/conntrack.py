@@ -3,8 +3,6 @@
 It encodes its own messages, so that a fault in the product's encoding cannot hide from the explorer.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

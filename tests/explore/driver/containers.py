@@ -1,7 +1,5 @@
 """Containers as a runtime would make them: a process in a new network namespace, and CNI calls."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Sequence

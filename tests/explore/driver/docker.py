@@ -1,7 +1,5 @@
 """A real Docker engine on one worker's host, and its containers, which all have `--restart always`."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

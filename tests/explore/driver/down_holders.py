@@ -1,7 +1,5 @@
 """Checks of what the swarm reports about the keys of nodes that are down (docs/encryption.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.explore.driver import waits

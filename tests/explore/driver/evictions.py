@@ -1,7 +1,5 @@
 """Checks of how tasks leave a node: their order, their pace, and the requests meanwhile."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """A broken invariant."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

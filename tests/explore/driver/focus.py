@@ -1,7 +1,5 @@
 """The choice of probes during a round: few that cannot be judged, and more where tasks start or stop."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from functools import cache

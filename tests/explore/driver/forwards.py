@@ -1,7 +1,5 @@
 """Connections through `swarmnet port-forward`."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Final
 

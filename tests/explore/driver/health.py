@@ -1,7 +1,5 @@
 """Checks of tasks whose health check fails."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks of connections to an heir: a new task with the fixed address of one that has just ended."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

@@ -1,7 +1,5 @@
 """The disks, cgroups and addresses of hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final

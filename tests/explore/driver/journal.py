@@ -1,7 +1,5 @@
 """The tasks' own record of where and when they ran. No fault of the lab's network reaches its Unix socket."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

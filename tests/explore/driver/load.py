@@ -1,7 +1,5 @@
 """What makes the workers' hosts busy: full conntrack tables, and the traffic of load_client.py."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

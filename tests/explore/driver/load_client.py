@@ -3,8 +3,6 @@
 Each pickle on its standard input replaces the streams, and gets the count of replies since the last.
 """
 
-from __future__ import annotations
-
 import pickle
 import random
 import select

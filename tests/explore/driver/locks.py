@@ -1,7 +1,5 @@
 """Commands that fail on a locked manager, and must erase nothing (docs/cluster.md, "Autolock")."""
 
-from __future__ import annotations
-
 import socket
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks of lookups through `--dns`, with a server on the overlay."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.explore.driver import requests

@@ -1,7 +1,5 @@
 """A record of when each address was in use, and of when each task started and ended."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """The world outside the swarm: a server, and the DNS server of the workers' hosts."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import subprocess

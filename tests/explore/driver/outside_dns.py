@@ -3,8 +3,6 @@
 It has its own process, because the explorer's busy threads would delay its answers by seconds.
 """
 
-from __future__ import annotations
-
 import socket
 from functools import lru_cache
 from ipaddress import ip_network

@@ -1,7 +1,5 @@
 """Checks that connections, names and new tasks avoid dead tunnels, and that new ones work."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import time

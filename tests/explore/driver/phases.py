@@ -1,7 +1,5 @@
 """The servers' own reports of their start, first health check and stop signal. See server.py."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

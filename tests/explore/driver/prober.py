@@ -1,7 +1,5 @@
 """Real connections and DNS queries from the network namespaces of tasks, containers and hosts."""
 
-from __future__ import annotations
-
 import os
 import selectors
 import socket

@@ -1,7 +1,5 @@
 """Checks of the stateful tasks that have to leave a node: which stop, when, and what `status` says."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A lab that starts on the previous release (docs/upgrade.md)."""
 
-from __future__ import annotations
-
 import json
 import threading
 from pathlib import Path

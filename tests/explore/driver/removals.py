@@ -1,7 +1,5 @@
 """A worker that is removed while its daemon is stopped, and whose task misses its network's encryption."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.explore.driver import requests, waits

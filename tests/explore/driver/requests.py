@@ -1,7 +1,5 @@
 """A stream of requests to services, over their virtual IPs and published ports."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Checks of tasks that fail while their worker has no leader."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

@@ -1,7 +1,5 @@
 """The removal of a host that has data, and the commands that let its slots go on (docs/volumes.md)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Promotion and demotion (docs/cluster.md)."""
 
-from __future__ import annotations
-
 from tests.explore.driver import evictions, volumes, waits
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.swarm import Swarm

@@ -1,7 +1,5 @@
 """Rotation of the root certificate (docs/certificates.md)."""
 
-from __future__ import annotations
-
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.swarm import Swarm
 

@@ -1,7 +1,5 @@
 """Faults of disks, and checks of what the swarm runs and reports while a host is sick."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

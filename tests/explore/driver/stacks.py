@@ -1,7 +1,5 @@
 """Stack files for the model's services."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

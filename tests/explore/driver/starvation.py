@@ -1,7 +1,5 @@
 """A record of the workers that missed gossip's pings while the lab's CPUs were far behind."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """The directories behind `--store`. A FUSE mount stands for a cluster file system."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterable

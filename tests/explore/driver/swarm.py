@@ -1,7 +1,5 @@
 """The real swarm of an episode: commands, and waiting until it runs the tasks that the model expects."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import time

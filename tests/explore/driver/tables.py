@@ -1,7 +1,5 @@
 """Conntrack tables that are nearly full, and checks of what `status` says about them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

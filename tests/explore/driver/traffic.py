@@ -1,7 +1,5 @@
 """Traffic during a round: a steady sample of the last check's probes, and requests on open connections."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -3,8 +3,6 @@
 A script is a generator that yields what it is waiting for, so that several can share one thread.
 """
 
-from __future__ import annotations
-
 import random
 import shlex
 import time

@@ -1,7 +1,5 @@
 """Services that exist only within one action, so that the model does not know them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

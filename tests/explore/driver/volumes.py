@@ -1,7 +1,5 @@
 """Commands on volumes, and checks of what the swarm says about them (docs/volumes.md)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

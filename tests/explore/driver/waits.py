@@ -1,7 +1,5 @@
 """Waits within an action, for updates and rotations."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """An operator who looks on: `status` during faults, `node wait` after changes of rules, and conditions."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

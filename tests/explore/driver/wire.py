@@ -1,7 +1,5 @@
 """A capture of the underlay that looks for plaintext of encrypted networks, and for repeated AES-GCM IVs."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import Final

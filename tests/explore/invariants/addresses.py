@@ -1,7 +1,5 @@
 """Invariants of fixed addresses. No fault lets another endpoint have one, or an old task take it back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.explore.invariants.bystanders import _clock

@@ -1,7 +1,5 @@
 """Invariants of the choice among a service's tasks (docs/network-reference.md, "Load balancing")."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from math import sqrt

@@ -1,7 +1,5 @@
 """Invariants of the time during a round: whatever fails needs an open row of `model/excuses.py`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

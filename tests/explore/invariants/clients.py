@@ -1,7 +1,5 @@
 """Trials of what operators and their programs rely on: reservations, retries, credentials and signals."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

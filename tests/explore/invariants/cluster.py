@@ -1,7 +1,5 @@
 """Invariants of the swarm as a whole: its members, objects, root and version."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

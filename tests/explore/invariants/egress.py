@@ -1,7 +1,5 @@
 """Invariants of egress rules: a name whose answers rotate, and AF_XDP sockets (docs/egress-policy.md)."""
 
-from __future__ import annotations
-
 import json
 import select
 import socket

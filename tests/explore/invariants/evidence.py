@@ -1,7 +1,5 @@
 """What the invariants get at a check. An invariant is a function of it that yields each mismatch."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The invariant of the secrets and configs in tasks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Invariants of policy beyond connections: the recorded flows, and ping (docs/policy.md)."""
 
-from __future__ import annotations
-
 import select
 import socket
 import time

@@ -1,7 +1,5 @@
 """Invariants of the interfaces in tasks, and of what remains on the hosts at the end."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

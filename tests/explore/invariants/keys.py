@@ -3,8 +3,6 @@
 A soak steps clocks and overflows the event log, so the invariants that need either omit it.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

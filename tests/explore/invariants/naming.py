@@ -1,7 +1,5 @@
 """Invariants of the rarer forms of names and queries in a settled swarm. Each check tries a sample."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

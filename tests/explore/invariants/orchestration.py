@@ -1,7 +1,5 @@
 """Invariants of the managers' records of nodes, tasks and keys."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Final

@@ -3,8 +3,6 @@
 Times come from the managers' records and have only lower bounds, which a slow machine cannot break.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 from typing import Final

@@ -1,7 +1,5 @@
 """Invariants of a settled swarm's packets."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from math import inf

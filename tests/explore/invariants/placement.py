@@ -4,8 +4,6 @@ They run one at a time: any task's end or node's change makes the scheduler look
 would hide that it has missed another.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.explore.driver.trials import PENDING, Trial, Waits

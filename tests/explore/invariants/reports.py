@@ -1,7 +1,5 @@
 """Invariants of what the swarm reports: `status`, `node wait`, `policy check` and the daemons' logs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import product

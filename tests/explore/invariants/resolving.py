@@ -1,7 +1,5 @@
 """Trials of colliding names, and of a task's own DNS settings (docs/network-reference.md, "DNS")."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.explore.driver.prober import Probe, Prober

@@ -1,7 +1,5 @@
 """The invariant of process tasks' sandboxes. tests/parity compares their details with Docker."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

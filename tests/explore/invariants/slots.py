@@ -1,7 +1,5 @@
 """Invariants of the tasks' processes and data, as the tasks themselves recorded them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 

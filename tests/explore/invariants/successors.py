@@ -1,7 +1,5 @@
 """Trials of stop-first updates whose new task cannot start (docs/service-reference.md, "Preparation")."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

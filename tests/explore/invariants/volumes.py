@@ -1,7 +1,5 @@
 """Invariants of the copies of volumes, whichever services use them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final

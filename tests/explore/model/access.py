@@ -1,7 +1,5 @@
 """Who may reach what, according to docs/policy.md, docs/egress-policy.md and docs/networks.md."""
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 from ipaddress import ip_address, ip_network

@@ -1,7 +1,5 @@
 """The addresses that a service can fix. A plan cannot know which ones the swarm has assigned."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_network
 
 from tests.explore.model.access import within

@@ -1,7 +1,5 @@
 """The faults and changes of a round, each with its times. `excuses.py` says what each may disturb."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Which copy of a volume a task must get, judged by what the tasks found in them (docs/volumes.md)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 

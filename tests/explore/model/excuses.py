@@ -4,8 +4,6 @@ An excuse opens when its cause begins. Whatever has no row, such as a small dela
 `Pace` scales all seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Flag, auto

@@ -4,8 +4,6 @@ These cannot be rows, because they do not concern a path for a bounded time. `te
 function that consults the round's faults, restores or load and is missing here.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 EXEMPTIONS: Final = {

@@ -1,7 +1,5 @@
 """Who may have a fixed address, and who must answer on it, while it passes from task to task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import cache

@@ -1,7 +1,5 @@
 """The rounds of an episode: their steps, the excuses that those open, and the tasks that may be lost."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

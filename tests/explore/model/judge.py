@@ -1,7 +1,5 @@
 """The ruling on one probe, by its own times and the excuses that were open then."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache

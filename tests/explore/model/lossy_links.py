@@ -1,7 +1,5 @@
 """The share of probes that a lossy link may lose. Its excuse alone would accept a dead path too."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from fractions import Fraction
 from math import comb

@@ -1,7 +1,5 @@
 """The names that each task and container can look up, and their answers according to docs/networks.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import product

@@ -1,7 +1,5 @@
 """When a drain or an update may stop a stateful task (docs/cluster.md, "Drain a node")."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """When a worker without a leader must restart a failed task, and when it must not (docs/recovery.md)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.explore.model import causes

@@ -1,7 +1,5 @@
 """When keys must rotate, and when they may (docs/encryption-reference.md, "Causes of a rotation")."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple

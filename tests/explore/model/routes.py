@@ -1,7 +1,5 @@
 """The connections that can be tried in a swarm, and the result that the manual promises for each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The share of the probes during rounds that an excuse kept from being judged."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

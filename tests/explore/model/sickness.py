@@ -1,7 +1,5 @@
 """What the swarm must do and report while a host is sick, but not dead (docs/sick-hosts.md)."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final, NamedTuple
 

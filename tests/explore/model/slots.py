@@ -1,7 +1,5 @@
 """When a slot may run twice, move or run again, judged by what its tasks recorded (docs/volumes.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The swarm as the operator's accepted commands and the injected faults define it."""
 
-from __future__ import annotations
-
 import pickle
 from collections import Counter
 from dataclasses import dataclass, field

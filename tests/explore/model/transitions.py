@@ -3,8 +3,6 @@
 The times are the tasks' own, so these rules need little allowance for a slow machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """What a plan knows of its volumes, although it knows no placement (docs/volumes.md)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.explore.model.state import STACK, Copies, Model, Service, require

@@ -4,8 +4,6 @@ A single replica that has written data on a node starts without it only after `v
 an opt-out. It never writes beside its earlier task while that task's host is known to run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from tests.explore.model.history import Round

@@ -1,7 +1,5 @@
 """Subprocess helpers for the chaos run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

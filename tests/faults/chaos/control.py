@@ -1,7 +1,5 @@
 """Fault settings that the chaos run shares with a running manager through a memory-mapped file."""
 
-from __future__ import annotations
-
 import mmap
 import struct
 from enum import IntEnum

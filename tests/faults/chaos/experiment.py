@@ -8,8 +8,6 @@ machines equal, a watch must have delivered every write or an error, and no mana
 own. All keys are read again at the end. MIN_TIMEOUT raises the time limits of the checks, for slow machines.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """The kinds of faults. Each is a function that creates one fault on randomly chosen machines."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -9,8 +9,6 @@ On SIGUSR1 a manager writes its applied index and a digest of its state machine 
 the snapshot threshold, set so low that snapshots are taken, sent and interrupted all the time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

@@ -10,8 +10,6 @@ the set of pending operations that have taken effect. When an operation returns 
 all orders that lead to this are tried. If no configuration is left, that return is the violation.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence

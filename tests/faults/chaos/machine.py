@@ -4,8 +4,6 @@ Faults overlap. Each sets marks on the machine, whose state follows from all mar
 down while any fault keeps it down, and a link stays cut while any fault cuts it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

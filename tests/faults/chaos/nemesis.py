@@ -1,7 +1,5 @@
 """Injects faults, several at a time, and heals each of them a while later."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

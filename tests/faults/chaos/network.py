@@ -1,7 +1,5 @@
 """The network faults of all machines, applied to the lab."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

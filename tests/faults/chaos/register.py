@@ -3,8 +3,6 @@
 A register's value is a label. Compare-and-swap uses the object's version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

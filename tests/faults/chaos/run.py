@@ -6,8 +6,6 @@ Prints progress, and finally one JSON object with the results. The exit status i
 violated: check the logs, and run the same seed again.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

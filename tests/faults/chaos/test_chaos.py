@@ -1,7 +1,5 @@
 """Two rounds of random faults on real managers. `make chaos-raft` is the long version."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The linearizability checker rejects every kind of anomaly and accepts valid histories."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A watch of the registers that resumes through all faults, and must deliver every write."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A request with an unknown outcome is usually repeated with the same ID on anothe
 definite. It then counts as one operation, from the first call to the last response. Some are left unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Disaster recovery drills. Each runs the commands of docs/recovery.md, and is named as in `--only`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from itertools import count

@@ -13,8 +13,6 @@ Prints one JSON object per drill:
 The exit status is 1 if any drill fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

@@ -5,8 +5,6 @@ A drill injects faults (`disconnect`, `kill`), calls `start_clock`, and runs rec
 change that was lost and any task that runs twice.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator, Mapping, Sequence

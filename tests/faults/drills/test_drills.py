@@ -1,7 +1,5 @@
 """A few drills on plain networks. `make drills` runs all of them, also on encrypted networks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

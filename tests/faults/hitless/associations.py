@@ -4,8 +4,6 @@ The kernel announces each SA that it adds or deletes (XFRMNLGRP_SA of linux/xfrm
 epochs that a host can receive is therefore known at every instant, without polling.
 """
 
-from __future__ import annotations
-
 import errno
 import select
 import socket

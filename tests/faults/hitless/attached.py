@@ -1,7 +1,5 @@
 """Containers that an earlier release's CNI plugin attaches, and that must live through the upgrade."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Final

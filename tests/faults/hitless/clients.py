@@ -3,8 +3,6 @@
 Nothing excuses a wrong result, because an upgrade promises to disturb no connection.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterable, Iterator

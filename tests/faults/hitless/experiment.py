@@ -5,8 +5,6 @@
 Logs to standard error. Each figure is appended to the file FIGURES as a line of JSON as soon as it is known.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import subprocess

@@ -9,8 +9,6 @@ Every field has one writer and is accessed as one aligned word, so no lock is ne
 it writes zeros first, and then byte by byte.
 """
 
-from __future__ import annotations
-
 import mmap
 from enum import IntEnum
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measurement of datagram loss, reordering and delay over intervals of time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

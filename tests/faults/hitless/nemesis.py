@@ -4,8 +4,6 @@ Every third round disconnects a manager's host instead, so that connections to i
 refused.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Back-to-back key rotations: request the next one as soon as all scopes have finished the last."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -6,8 +6,6 @@ Logs to standard error, and prints one JSON object per figure. The exit status i
 the run, figures are appended to figures.jsonl in the log directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Images that an earlier release loaded and pulled, and their tasks, which must live through the upgrade."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path

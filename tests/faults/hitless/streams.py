@@ -7,8 +7,6 @@ number n // streams in stream n % streams, so all streams have the same rate. It
 sequence number, its send time (monotonic clock, ns) and a marker for sniffers.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """The operations of the experiments on the lab's swarm."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A short run of key rotations under traffic, some under faults. `make hitless` is the long run."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

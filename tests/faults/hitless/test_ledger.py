@@ -1,7 +1,5 @@
 """Reading the stream ledger while another process writes it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 It replaces the managers in the experiment's last phase, to show that the measurement can fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from swarmnet.api.v1 import types_pb2 as types

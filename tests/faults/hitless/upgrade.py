@@ -6,8 +6,6 @@ The lab and its initial daemons run that release. This process and the replaceme
 tree. Logs to standard error, and prints one JSON object per figure. The exit status is 1 if a check fails.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Slots that got their volumes from an earlier release, and must keep them after the upgrade."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The experiment's workload: encrypted networks, each with a task on every worker, and their streams."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import permutations
 from typing import Final

@@ -5,8 +5,6 @@
 Prints one JSON object per figure. The exit status is 1 if a datagram is lost or a kernel object is leaked.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -1,7 +1,5 @@
 """The sequence of desired states that the killed worker applies: keys rotate, and tasks start and stop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count

@@ -1,7 +1,5 @@
 """A short run of data path kills. `make kills` is the long run."""
 
-from __future__ import annotations
-
 import json
 from itertools import islice, pairwise
 from pathlib import Path

@@ -5,8 +5,6 @@ Reads one line of JSON per step (`Step.to_json`) from standard input. Writes one
 they spend no time on imports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -7,8 +7,6 @@ A short run has one more cycle. A long run has four, and also judges the slope o
 Logs to standard error, and writes the figures, plans and failures to FOLDER.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

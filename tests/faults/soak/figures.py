@@ -1,7 +1,5 @@
 """The names under which the soak counts the explorer's actions and failures."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

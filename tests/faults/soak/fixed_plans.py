@@ -1,7 +1,5 @@
 """The parts of a soak that no seed changes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.explore import plan as plans

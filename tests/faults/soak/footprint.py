@@ -1,7 +1,5 @@
 """The swarm's resource usage: memory, descriptors, firewall rules, files, namespaces and more."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

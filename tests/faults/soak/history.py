@@ -1,7 +1,5 @@
 """Filling of the managers' bounded histories during the churn: both kinds of events, request IDs, changes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Load beside the explorer's rounds: short-lived secrets and configs, and CLI clients that are killed."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import threading

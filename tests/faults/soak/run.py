@@ -14,8 +14,6 @@ the managers' histories, and rests for a minute after each cycle.
 run has less load, does not fill the histories, and does not judge memory. Faults and rotations are the same.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The soak's plans and figures, without a lab."""
 
-from __future__ import annotations
-
 import pytest
 from tests.explore import plan as plans
 from tests.explore.driver.failure import Failure

@@ -1,7 +1,5 @@
 """The shortest soak: its fixed plans, and one round of a second cycle. `make soak` is the long run."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

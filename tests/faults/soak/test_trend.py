@@ -1,7 +1,5 @@
 """The soak's verdict on recorded memory sizes, with and without a leak."""
 
-from __future__ import annotations
-
 import pytest
 from tests.faults.soak.trend import allowed_slope, slope
 

@@ -1,7 +1,5 @@
 """The growth of memory and disk usage over a soak's cycles."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import combinations
 from statistics import median

@@ -1,7 +1,5 @@
 """`swarmnet docker-api` and `swarmnet dashboard` under steady use, so that their memory can be measured."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

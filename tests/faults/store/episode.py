@@ -1,7 +1,5 @@
 """Performs steps in a lab, and checks the invariants during and after each."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The hosts: each has a worker, a Docker engine and a Compose project."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The probes that a situation calls for, and their right results. README.md lists the excuses."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

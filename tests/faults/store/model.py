@@ -1,7 +1,5 @@
 """The applications, the state that steps change, and what each step may disturb."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 

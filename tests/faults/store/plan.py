@@ -1,7 +1,5 @@
 """The steps that a state allows, and the plan that a seed draws from them."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable, Iterator

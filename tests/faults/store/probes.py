@@ -1,7 +1,5 @@
 """Pings, lookups and web requests from the containers' network namespaces. No probe is ever sent again."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

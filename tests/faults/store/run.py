@@ -7,8 +7,6 @@
 README.md in this directory lists the steps, invariants and excuses.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

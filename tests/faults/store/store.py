@@ -1,7 +1,5 @@
 """A store of three members that require client certificates, and direct access to its keys."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Changes to the test's own store, by someone who can write to it but lacks the key file."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 

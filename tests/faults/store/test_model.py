@@ -1,7 +1,5 @@
 """The plans that seeds draw, and the judge's verdicts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path

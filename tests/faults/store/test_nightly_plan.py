@@ -1,7 +1,5 @@
 """A short fixed plan on etcd. `make explore-store` is the long run."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An event loop whose time jumps to the next timer, and which has no threads."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 

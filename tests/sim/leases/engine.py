@@ -1,7 +1,5 @@
 """A Docker engine as its driver sees it: the order of its calls, its retries, locks and lagging list."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """A host with the real attacher, records and Docker driver, between fake managers and a fake kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

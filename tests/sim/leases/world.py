@@ -1,7 +1,5 @@
 """Containers of Docker and of a CNI runtime on one host, with faults at any step, and what must hold."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -4,8 +4,6 @@ The commands are discovered automatically. `make golden` rewrites all files; rev
 committing.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

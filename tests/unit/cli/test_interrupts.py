@@ -1,7 +1,5 @@
 """Tests of Ctrl-C, dumb terminals and NO_COLOR."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that files with secrets have mode 0600 from their creation."""
 
-from __future__ import annotations
-
 import ast
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The client and the CLI on an imitation of Windows."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

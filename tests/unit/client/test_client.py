@@ -1,7 +1,5 @@
 """The Python client: typed calls over one stream, failover between managers, and the errors that result."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

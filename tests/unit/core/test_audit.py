@@ -1,7 +1,5 @@
 """The audit events that are derived from changes of keys, nodes and other objects."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any, Final
 

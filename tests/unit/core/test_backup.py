@@ -1,7 +1,5 @@
 """A backup file decrypts only whole and with its key; otherwise the error says what is wrong."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from functools import cache
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Managers of two releases during an upgrade: how the older one handles what the newer one writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Memoization with one result per key."""
 
-from __future__ import annotations
-
 from swarmnet.core.result_cache import ResultCache
 
 

@@ -1,7 +1,5 @@
 """Parsing of the vmclock page, as defined in linux/vmclock-abi.h."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.core.vm_clock import VmClock, read_page

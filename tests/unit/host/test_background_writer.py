@@ -1,7 +1,5 @@
 """Background writes to a full disk."""
 
-from __future__ import annotations
-
 import asyncio
 
 from structlog.testing import capture_logs

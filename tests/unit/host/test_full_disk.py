@@ -1,7 +1,5 @@
 """A subprocess reports a full disk by its exit status, whatever its message says."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.api.v1.types_pb2 import RegistryAuth

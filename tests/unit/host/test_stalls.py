@@ -1,7 +1,5 @@
 """A stalled disk costs its callers one wait, and a busy or paused host does not count as stalled."""
 
-from __future__ import annotations
-
 import os
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Manager daemons in the test's process, with a fault at any step of a transition."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

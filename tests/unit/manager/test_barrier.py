@@ -1,7 +1,5 @@
 """Concurrent callers share Raft read barriers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The manager daemon keeps its swarm through failed and abandoned commands."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

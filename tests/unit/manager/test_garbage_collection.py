@@ -1,7 +1,5 @@
 """A quiet manager frees old reference cycles, which may hold connections."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

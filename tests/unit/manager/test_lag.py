@@ -1,7 +1,5 @@
 """Event loop lag: the recent maximum, and the part caused by the process's own work."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The settings of the manager's process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The daemons' Prometheus metrics, and their use by the rules and dashboard in monitoring/."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`--with-registry-auth` passes credentials from docker's config only to the nodes that pull the image."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Iterator

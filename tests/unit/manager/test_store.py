@@ -1,7 +1,5 @@
 """The store's transactions, including those without a prior read barrier, and its subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tracing costs nothing when off, and records names but never contents when on."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Each transition of the manager daemon, with an error or a kill at each of its steps."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

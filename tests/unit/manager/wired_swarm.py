@@ -1,7 +1,5 @@
 """Two manager daemons as the product wires them, callers of every kind, and every way to make a call."""
 
-from __future__ import annotations
-
 import pkgutil
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Benchmarks' figures, targets and exit status."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The swarm state that bench/size generates is consistent and has the requested size."""
 
-from __future__ import annotations
-
 from bench.size.state import Shape, make
 from tests.support.permissive import trusting_orchestrator
 

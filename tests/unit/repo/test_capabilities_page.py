@@ -1,7 +1,5 @@
 """docs/service-reference.md lists exactly the extra capabilities that a service may add."""
 
-from __future__ import annotations
-
 import re
 
 from tests.unit.repo.test_destructive_advice import ROOT

@@ -1,7 +1,5 @@
 """The lower bounds of the dependencies in pyproject.toml."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -3,8 +3,6 @@
 If you add or change such a message, review it for every state in which it can appear, and record that here.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The examples in the product's docstrings."""
 
-from __future__ import annotations
-
 import doctest
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """tests/setup/from-debian, which unpacks the packages of another Debian suite."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

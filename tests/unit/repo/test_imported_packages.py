@@ -1,7 +1,5 @@
 """Every package that the product imports is a dependency or an extra, not just a test dependency."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """packaging/install-missing and install-needs install only what is missing, and remove nothing."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The source roots form one namespace package, and every RPC declares its roles."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmnet.api.v1 import ca_pb2, control_pb2, dispatcher_pb2, local_pb2, options_pb2, raft_pb2

@@ -1,7 +1,5 @@
 """The Python that packaging/make-venv chooses, on systems with fake Pythons and packages."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

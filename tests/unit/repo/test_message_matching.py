@@ -1,7 +1,5 @@
 """No product code outside `compat` decides by a message's wording. Use a reason code or an error type."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

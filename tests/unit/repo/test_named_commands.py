@@ -1,7 +1,5 @@
 """Every command and option that a message or the manual mentions exists, and is safe to paste."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

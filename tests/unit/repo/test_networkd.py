@@ -1,7 +1,5 @@
 """The package's systemd-networkd file matches the worker's links and no others."""
 
-from __future__ import annotations
-
 from configparser import ConfigParser
 from fnmatch import fnmatchcase
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The packages' dependencies, and the checks of their build."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

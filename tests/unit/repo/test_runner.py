@@ -1,7 +1,5 @@
 """The runner of the make targets limits the labs, reports failures, and records where the time goes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

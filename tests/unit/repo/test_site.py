@@ -1,7 +1,5 @@
 """The manual's site: how code blocks are rendered, and the check for resources on other hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from xml.etree import ElementTree
 

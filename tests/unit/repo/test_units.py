@@ -1,7 +1,5 @@
 """Static checks of the systemd units. tests/install/try-units runs them."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the host's table of abilities: its probes, its remedies, and its readers."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The worker reports a bounded list of conditions, and only when it changes."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1.types_pb2 import NodeCondition
 from swarmnet.worker.common.conditions import Conditions
 

@@ -1,7 +1,5 @@
 """The caches between an assignment and the kernel: they change no result, and spare unchanged sandboxes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from copy import deepcopy
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Detection of a VM snapshot restore through the vmclock device."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

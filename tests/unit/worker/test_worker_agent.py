@@ -1,7 +1,5 @@
 """The agent and both reconcilers, with a fake kernel, gossip and executor."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """The choice of a worker's addresses, and their changes while it runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The worker through its Unix socket: joining, leaving, restarting and refusals."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import platform

@@ -1,7 +1,5 @@
 """The options of the swarmnet-worker command, and its startup errors."""
 
-from __future__ import annotations
-
 import base64
 import subprocess
 import sys

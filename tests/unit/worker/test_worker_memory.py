@@ -1,7 +1,5 @@
 """A worker process wipes the memory that it frees."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -4,8 +4,6 @@ The steps are found by running a transition: its changes of files, and its calls
 kill is a restart on a copy of the directories as they were just before the step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """File locks that allow only one worker for each state directory and run directory."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ The command sends a line that identifies its state directory, so it cannot affec
 sends a byte periodically to show that it does not hang, and closes the connection when the tasks may stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, closing, suppress

@@ -5,8 +5,6 @@ doing so between the upgrade of its files and its restart.
 Release 0.1.0 has no forwarding, because its worker cannot read the status file of a current shim.
 """
 
-from __future__ import annotations
-
 import sys
 
 _PACKAGES = {

@@ -1,7 +1,5 @@
 """`swarmnet config` and `swarmnet secret`: create, ls, inspect, rm."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ On Tab the script runs `swarmnet` with _SWARMNET_COMPLETE set. click completes c
 parsing/names.py completes the names of objects.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

@@ -1,7 +1,5 @@
 """`swarmnet context`: create, inspect, ls, rm, show, update, use."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from typing import Any, Final

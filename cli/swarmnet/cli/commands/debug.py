@@ -1,7 +1,5 @@
 """`swarmnet debug dump`: collect diagnostics into an archive that is safe to share."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import tarfile

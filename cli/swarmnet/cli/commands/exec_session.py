@@ -1,7 +1,5 @@
 """The streaming session of `swarmnet exec`: relays input, output and signals to a command in a task."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

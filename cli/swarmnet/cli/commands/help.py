@@ -1,7 +1,5 @@
 """`swarmnet help`: an alternative to --help."""
 
-from __future__ import annotations
-
 import click
 
 from swarmnet.cli.output.printing import echo

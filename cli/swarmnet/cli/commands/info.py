@@ -1,7 +1,5 @@
 """`swarmnet info`: the state of this host's daemon, in or outside a swarm. Used by health checks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

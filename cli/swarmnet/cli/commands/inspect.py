@@ -1,7 +1,5 @@
 """`swarmnet inspect`: look up an object of any kind by name or ID."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Mapping
 from functools import partial

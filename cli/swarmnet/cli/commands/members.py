@@ -1,7 +1,5 @@
 """`swarmnet members`: cluster membership as gossip and Raft see it."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Final

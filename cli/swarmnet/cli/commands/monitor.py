@@ -1,7 +1,5 @@
 """`swarmnet monitor`: stream the log of a local daemon."""
 
-from __future__ import annotations
-
 import click
 
 from swarmnet.cli.connection.daemons import Kind, find_daemon

@@ -1,7 +1,5 @@
 """The progress of a drain, for `swarmnet node update --wait`."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Resolution of NODE arguments, including `self`: the host of the manager that the CLI is connected to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The listener of `swarmnet port-forward`, which opens an exec session for each connection."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

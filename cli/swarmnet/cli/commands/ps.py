@@ -1,7 +1,5 @@
 """`swarmnet ps`: the tasks of the whole swarm, or of this node."""
 
-from __future__ import annotations
-
 import click
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -1,7 +1,5 @@
 """`swarmnet raft`: status and transfer-leader."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import click

@@ -1,7 +1,5 @@
 """`swarmnet run`: run a standalone command on an attachable network."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Forwarding of the signals that `swarmnet run` receives to its command."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """`swarmnet stats`: live resource usage of tasks."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Mapping, Sequence

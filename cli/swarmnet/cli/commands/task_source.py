@@ -1,7 +1,5 @@
 """The source of the tasks for `ps`, `logs` and `exec`: the managers, or this host's worker."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`swarmnet version`: the versions of the CLI and the local daemons."""
 
-from __future__ import annotations
-
 import click
 
 from swarmnet.api.v1.local_pb2 import GetInfoRequest

@@ -3,8 +3,6 @@
 grpc is imported with the first channel, so that `--help` and usage errors do not pay for it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar, cast

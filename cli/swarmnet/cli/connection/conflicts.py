@@ -1,7 +1,5 @@
 """Retries of a command that reads an object, edits it and writes it back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar

@@ -6,8 +6,6 @@
 The context `default` is not stored. It always means this host's manager.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Client certificates: saving, and renewal at the end of a command."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING

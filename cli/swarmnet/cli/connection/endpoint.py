@@ -4,8 +4,6 @@ unix:///run/swarmnet/manager.sock    a daemon on this host, root only
 10.0.0.1:2377,10.0.0.2:2377          managers, over mutual TLS
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from swarmnet.core.errors import InvalidArgument

@@ -1,7 +1,5 @@
 """Replacement of private files that are of use only together, such as a certificate and its key."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress

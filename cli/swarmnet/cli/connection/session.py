@@ -1,7 +1,5 @@
 """The state of one `swarmnet` invocation: the selected managers and the local run directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from functools import cached_property

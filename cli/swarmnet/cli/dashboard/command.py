@@ -1,7 +1,5 @@
 """`swarmnet dashboard`: serve the web dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import secrets

@@ -1,7 +1,5 @@
 """Time series of error counters for the dashboard: the increase between consecutive samples."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable, Mapping
 from typing import Final, TypeAlias, TypedDict

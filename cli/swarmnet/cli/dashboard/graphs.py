@@ -1,7 +1,5 @@
 """The dashboard's service graphs: one for each network that records flows."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final, TypedDict

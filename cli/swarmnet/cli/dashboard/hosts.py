@@ -1,7 +1,5 @@
 """CPU, memory and disk usage of each host, for the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, TypedDict
 

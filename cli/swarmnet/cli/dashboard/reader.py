@@ -4,8 +4,6 @@ A watch reports which kinds of objects changed, and those are listed again. Raft
 polled. Slow requests are made less often, and none is made while no browser is connected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

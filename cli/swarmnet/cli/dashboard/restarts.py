@@ -1,7 +1,5 @@
 """Recent task restarts of each service, for the dashboard."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

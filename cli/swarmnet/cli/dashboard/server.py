@@ -9,8 +9,6 @@ URL fragment, which browsers never send, and the page passes it in a header, whi
 Checking `Host` defeats DNS rebinding.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The dashboard's list of services, with unhealthy ones first."""
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

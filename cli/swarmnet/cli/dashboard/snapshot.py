@@ -1,7 +1,5 @@
 """The dashboard's copy of the swarm's state, as the API returned it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import wraps

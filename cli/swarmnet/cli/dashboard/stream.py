@@ -1,7 +1,5 @@
 """The current dashboard view, versioned so that each browser receives only the parts that changed."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The last log lines of a task, for the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import defaultdict, deque

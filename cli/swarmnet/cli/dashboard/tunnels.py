@@ -3,8 +3,6 @@
 Three hundred nodes have 44,850 tunnels per network, and nearly always all are in the same state.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import combinations

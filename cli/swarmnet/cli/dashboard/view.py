@@ -4,8 +4,6 @@ Each part of `View` is one JSON event on the page's stream. Nothing else is sent
 secret, config, certificate or key reaches a browser.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The Engine API's /secrets and /configs endpoints."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

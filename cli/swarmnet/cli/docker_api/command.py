@@ -1,7 +1,5 @@
 """`swarmnet docker-api`: serve the Docker Engine API for this swarm."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

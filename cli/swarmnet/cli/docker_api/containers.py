@@ -1,7 +1,5 @@
 """The Engine API's /containers/create: forwarded to the engine, with support for swarm networks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from http import HTTPStatus

@@ -4,8 +4,6 @@ A deploy lists its stack's services, and then creates or updates each service of
 a connection of its own, so they are matched by their sender.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Hashable, Iterable

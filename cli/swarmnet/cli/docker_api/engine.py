@@ -1,7 +1,5 @@
 """A client of the local Docker engine, for single requests and for proxied connections."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

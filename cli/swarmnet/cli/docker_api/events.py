@@ -1,7 +1,5 @@
 """The Docker Engine API's /events endpoint, which merges swarm events with the local Docker engine's."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Shared state and request and response helpers of the Engine API handlers."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field

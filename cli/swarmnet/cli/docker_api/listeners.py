@@ -3,8 +3,6 @@
 Any client that can connect has full control of the swarm.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """The Engine API's /networks endpoints, covering both swarm and local networks."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from http import HTTPStatus

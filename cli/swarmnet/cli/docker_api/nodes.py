@@ -1,7 +1,5 @@
 """The Engine API's /nodes endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

@@ -4,8 +4,6 @@ Connections to the engine are proxied byte for byte, including half-closes, so `
 `build` need no special handling.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Coroutine

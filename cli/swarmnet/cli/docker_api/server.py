@@ -3,8 +3,6 @@
 Every route is served with and without a version prefix: /v1.41/services and /services.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager

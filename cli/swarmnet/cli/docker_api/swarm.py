@@ -1,7 +1,5 @@
 """The Engine API's /swarm endpoints. Init, join, leave and unlock go to the local daemons."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

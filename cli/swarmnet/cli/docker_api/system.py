@@ -1,7 +1,5 @@
 """The Engine API's /_ping, /version, /info and /distribution endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from http import HTTPStatus

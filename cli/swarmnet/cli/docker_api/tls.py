@@ -4,8 +4,6 @@
 close the whole connection at that point.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The findings of `swarmnet doctor` about the host's table of abilities."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Findings for a host that is also in Docker's swarm, for `doctor`, `swarm init` and `swarm join`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """`swarmnet doctor`: diagnose this host and the swarm, and suggest fixes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Measures a disk in a subprocess, because a process with a thread on a stalled disk cannot exit."""
 
-from __future__ import annotations
-
 import errno
 import json
 import select

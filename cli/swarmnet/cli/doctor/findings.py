@@ -1,7 +1,5 @@
 """Health findings of `status` and `doctor`, each with a suggested fix."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias

@@ -4,8 +4,6 @@ With offload, the kernel encrypts a batch after the firewall and tc. Copies made
 programs that are handed packets there get plaintext ("Offload" in docs/wire-formats.md).
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ encryption or after decryption. Egress traffic of tasks is forwarded. In iptable
 that UDP and the forwarding, but it cannot override another nftables table.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

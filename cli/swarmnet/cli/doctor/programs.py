@@ -1,7 +1,5 @@
 """External programs that a host needs."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable
 from typing import Final

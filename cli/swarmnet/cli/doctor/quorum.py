@@ -4,8 +4,6 @@ No fix here suggests forcing a new cluster. A manager that reaches no peers may 
 the others still have a leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

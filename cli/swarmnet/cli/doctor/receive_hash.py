@@ -1,7 +1,5 @@
 """The finding of whether a NIC spreads UDP over its receive queues by port, which lanes need."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import shlex

@@ -4,8 +4,6 @@ The model covers protocols, ports, connection states and a few interface names. 
 addresses or rates, are unknown: a packet counts as dropped only if it is dropped either way.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

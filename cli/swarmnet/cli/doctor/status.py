@@ -1,7 +1,5 @@
 """`swarmnet status`: a short summary of the swarm's health."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Health checks of a store-mode cluster, computed from what one host's worker knows."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator

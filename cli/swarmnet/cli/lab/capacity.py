@@ -1,7 +1,5 @@
 """What a large lab needs of the one kernel that all its hosts share."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ Each host sees /sys/fs/cgroup/CONTROLLER/LAB/HOST as its /sys/fs/cgroup/CONTROLL
 all controllers, either at /sys/fs/cgroup or next to the v1 trees.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Generator, Iterator

@@ -1,7 +1,5 @@
 """Formation of a swarm from a lab's daemons: init, join, and wait until all nodes are ready."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """`swarmnet lab`: a test swarm on one machine, with network namespaces as hosts."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The public `Lab`: a running lab with the operations that start daemons and inject faults."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

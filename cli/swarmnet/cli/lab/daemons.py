@@ -1,7 +1,5 @@
 """A daemon on a lab's host. Files and /proc hold all state, so any process can control it."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

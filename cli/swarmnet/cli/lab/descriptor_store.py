@@ -3,8 +3,6 @@
 python -m swarmnet.cli.lab.descriptor_store HOST_FOLDER COMMAND...     run COMMAND with the kept descriptors
 """
 
-from __future__ import annotations
-
 import array
 import fcntl
 import os

@@ -4,8 +4,6 @@ A frozen file system outlives its mounts, and its writers outlive SIGKILL. So th
 PID namespace and session, and holds each disk from before its first fault.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The operations on a host's own disk. The host's init process carries them out, in host_disk.py."""
 
-from __future__ import annotations
-
 from typing import Literal, cast
 
 from swarmnet.cli.lab import init_requests, power, processes

@@ -1,7 +1,5 @@
 """The `swarmnet lab` commands that control hosts and daemons, and inject disk and network faults."""
 
-from __future__ import annotations
-
 from typing import Final, get_args
 
 import click

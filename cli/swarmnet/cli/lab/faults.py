@@ -5,8 +5,6 @@ nftables table `bridge swarmnet-lab`, which changes atomically. Delayed packets 
 A disconnected host's ports are detached from the bridges.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """A lab that lasts for a `with` block. It runs as a child `lab run`, so the caller keeps its namespaces."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Generator, Sequence

@@ -3,8 +3,6 @@
 Files carry the command, its environment and directory in, and its exit status out. guest_init.py runs it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 python -m swarmnet.cli.lab.guest_init FOLDER      (guest.py writes FOLDER)
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -4,8 +4,6 @@ Faults reach the disk through a private mount with nothing mounted below it, so 
 can direct them to another file system.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

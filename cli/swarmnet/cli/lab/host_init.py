@@ -4,8 +4,6 @@ It lasts as long as the lab, so `Host.pid` never changes. At a power-off it move
 along only the disk and the network cards. The cables' other ends stay in place, with the lab's faults.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

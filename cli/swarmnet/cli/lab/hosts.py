@@ -8,8 +8,6 @@ underlay 10.133.0.1/24 (a bridge in the lab's root network namespace; see layout
 With more than ten workers, the bare hosts follow the last worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Requests to a host's init process. Each is one word on a new connection, and has a one-message answer."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """An initramfs with the host's busybox, which loads kernel modules and runs a script."""
 
-from __future__ import annotations
-
 import gzip
 import lzma
 import re

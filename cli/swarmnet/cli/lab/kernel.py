@@ -1,7 +1,5 @@
 """Selection of the kernel for a lab: the running one, user-mode-linux, or a stock kernel in qemu."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable

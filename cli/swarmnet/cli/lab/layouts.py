@@ -11,8 +11,6 @@
 In each, a host has a port of its own name on the bridge `underlay`, and answers there at `Host.address`.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

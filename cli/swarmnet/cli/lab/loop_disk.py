@@ -1,7 +1,5 @@
 """A small ext4 file system in memory. The kernel frees it with its last mount and open file."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

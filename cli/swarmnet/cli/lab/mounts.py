@@ -1,7 +1,5 @@
 """Mounts as file descriptors, which outlast their mount namespace."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator
 from contextlib import contextmanager

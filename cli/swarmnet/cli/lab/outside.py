@@ -3,8 +3,6 @@
 A lab's loopback is unreachable from outside, but a socket stays in the namespace in which it was created.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator
 from contextlib import contextmanager

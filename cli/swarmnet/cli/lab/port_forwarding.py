@@ -9,8 +9,6 @@ The protocol is line-based, so a reader that starts mid-message resynchronizes a
     N DATA                 both ways: base64 data of connection N; without DATA, the connection is closed
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import select

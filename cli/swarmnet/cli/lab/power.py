@@ -3,8 +3,6 @@
 tasks ─► swarmnet-manager ─► container runtimes ─► swarmnet-worker ─► all other processes ─► power-off
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -5,8 +5,6 @@ python -m swarmnet.cli.lab.prepare INSTALLER
 `INSTALLER PACKAGE...` installs packages, and `INSTALLER --available PACKAGE` succeeds if it can get that one.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

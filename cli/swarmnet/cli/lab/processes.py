@@ -1,7 +1,5 @@
 """The processes of one lab host, among those of all hosts in the lab's PID namespace."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

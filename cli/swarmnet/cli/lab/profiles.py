@@ -10,8 +10,6 @@
 The files in rules/ were recorded from the real programs. Installing those would also affect this machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ The host's root is shared twice. The guest caches the share that it runs program
 file access is slow, and sees the host's changes in the other. Nothing here needs privileges.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

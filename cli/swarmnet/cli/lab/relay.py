@@ -9,8 +9,6 @@ reload. Unmarked frames never pass through it. It runs from the first delay unti
     python -m swarmnet.cli.lab.relay PORT...
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import heapq

@@ -11,8 +11,6 @@ When the init process of a PID namespace exits, the kernel kills the other proce
 and mount namespaces. Only empty cgroups remain; they are removed at exit or when the next lab starts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Temporary directories that are cleaned up at the next start if their process was killed."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

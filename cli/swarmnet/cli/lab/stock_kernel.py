@@ -3,8 +3,6 @@
 python -m swarmnet.cli.lab.stock_kernel DIRECTORY [APT_OPTION...]      unpack it from other apt sources
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

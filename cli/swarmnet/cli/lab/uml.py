@@ -6,8 +6,6 @@ stdin is the terminal or /dev/null, because a console cannot signal EOF.
 The kernel needs no privileges, and dies with this process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -4,8 +4,6 @@ The UML kernels of Debian 12 and 13 save 2,696 bytes of floating-point and vecto
 and ptrace(2) rejects a partial set, so the kernel panics on its first process. uml_registers.c pads the set.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Parsing of durations and timestamps (`1m30s`), and human-readable formatting (`5 minutes ago`)."""
 
-from __future__ import annotations
-
 import re
 import time
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Codes on stderr, by which the demo tells a command's failures apart. All have exit status 1."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Output of values: unchanged in a pipe, and with control characters escaped on a terminal."""
 
-from __future__ import annotations
-
 import sys
 
 import click

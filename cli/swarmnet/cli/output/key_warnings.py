@@ -1,7 +1,5 @@
 """Warnings about the nodes that key rotations leave out, or will."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from swarmnet.api.v1 import control_pb2

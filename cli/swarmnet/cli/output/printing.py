@@ -1,7 +1,5 @@
 """Command output in docker's formats: tables, JSON lines, templates and `inspect` arrays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 

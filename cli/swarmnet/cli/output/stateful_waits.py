@@ -1,7 +1,5 @@
 """Why a stateful task keeps running on a node that it must leave, and what the operator can do."""
 
-from __future__ import annotations
-
 import shlex
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -3,8 +3,6 @@
 An unknown field is an error, so that a script with a wrong field name fails immediately.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import ChainMap

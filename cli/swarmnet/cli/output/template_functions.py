@@ -1,7 +1,5 @@
 """The functions of `--format` templates: Go's and Docker's."""
 
-from __future__ import annotations
-
 import base64
 import operator
 import re

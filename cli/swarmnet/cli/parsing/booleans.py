@@ -1,7 +1,5 @@
 """Boolean option values, as in `--mount ...,readonly=true`, with exactly the spellings docker accepts."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.core.errors import InvalidArgument

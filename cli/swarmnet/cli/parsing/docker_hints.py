@@ -1,7 +1,5 @@
 """Hints for docker commands and options that swarmnet lacks. Imported only after a usage error."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`--filter KEY=VALUE`: every key must match, with any one of its values, and so must every label."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Generic, TypeAlias, TypeVar
 

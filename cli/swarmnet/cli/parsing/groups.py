@@ -1,7 +1,5 @@
 """click command and group classes with docker's option syntax, aliases and hints."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Parsers for docker's option values: sizes, CPU counts, ports and KEY=VALUE lists."""
 
-from __future__ import annotations
-
 import csv
 import math
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Docker Engine API format of secrets, configs and registry credentials."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Docker Engine API format of the swarm object and of the `/info` and `/version` responses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

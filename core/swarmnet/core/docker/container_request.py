@@ -1,7 +1,5 @@
 """Conversion of a Docker API ContainerSpec to the container fields of a ServiceSpec."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The networks and names of standalone containers, as Docker's requests and documents give them."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

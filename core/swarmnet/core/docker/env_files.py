@@ -1,7 +1,5 @@
 """Parsing of env files (`--env-file`, `env_file` in stacks) in docker's format: one NAME=VALUE per line."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Container, Iterator

@@ -1,7 +1,5 @@
 """The Docker API's `filters` parameter: {"name": {"web": true}}, or {"name": ["web"]} from old clients."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Mapping of swarmnet errors to the Docker engine's HTTP status codes and messages."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

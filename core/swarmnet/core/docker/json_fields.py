@@ -4,8 +4,6 @@ Fields that the parser does not read are tracked, so that they can be rejected b
 dropped silently.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final, TypeVar
 

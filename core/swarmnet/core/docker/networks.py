@@ -1,7 +1,5 @@
 """Docker Engine API format of networks, and parsing of network requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Docker Engine API format of nodes, and parsing of node updates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final, TypeVar
 

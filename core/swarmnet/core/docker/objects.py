@@ -1,7 +1,5 @@
 """Helpers shared by the Docker Engine API formats of all swarm objects."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 

@@ -3,8 +3,6 @@
 The data arrives already redacted by core/store/secrecy.py.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

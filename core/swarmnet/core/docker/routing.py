@@ -1,7 +1,5 @@
 """Routing of a Docker API request to swarmnet or to the host's engine, based only on its HTTP head."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple

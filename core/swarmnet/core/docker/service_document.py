@@ -1,7 +1,5 @@
 """Conversion of a ServiceSpec, including the managers' defaults, to Docker Engine API JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ An unsupported option that affects a task's behaviour or security is rejected by
 convenience produces a warning, which the docker CLI prints.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Docker Engine API format of services. The spec is returned as sent, because clients edit and resend it."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The messages for slips in the label that lists the sources of published ports."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 `StackFile` in types.proto describes the fields.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Docker Engine API streams: events and task logs."""
 
-from __future__ import annotations
-
 import json
 import re
 import struct

@@ -1,7 +1,5 @@
 """Conversion of `docker swarm init`, `join`, `update` and `ca` requests to swarmnet API requests."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final, NamedTuple
 

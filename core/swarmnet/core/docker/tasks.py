@@ -1,7 +1,5 @@
 """Docker Engine API format of tasks, and task filters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Docker Engine API versions, and the version prefix of request paths such as `/v1.41/services`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

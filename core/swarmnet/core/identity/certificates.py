@@ -5,8 +5,6 @@ cross-signed by the old one (RFC 5280), so that peers that trust only the old ro
 holds the trusted roots, of which the first issues certificates.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from cryptography import x509

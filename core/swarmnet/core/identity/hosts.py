@@ -7,8 +7,6 @@ Two nodes are one host only if the manager has reported the worker. Equal names 
 chooses its own, and could otherwise collect the labels, and thus the secrets, meant for a manager's host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the key exchange group of a TLS 1.3 connection in its handshake. Python's ssl does not report it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 HYBRID: Final = "X25519MLKEM768"

@@ -10,8 +10,6 @@ keys, because its copies renew independently.
 Keys are listed from cluster version 0.3 on. Older certificates are listed when they are first used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import sha256

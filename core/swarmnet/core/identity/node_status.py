@@ -1,7 +1,5 @@
 """The only writer of a node's message and its reason codes, and the readers of those codes."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat import wording
 

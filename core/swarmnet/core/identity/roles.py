@@ -1,7 +1,5 @@
 """The role that a node has or is changing to."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 
 

@@ -5,8 +5,6 @@ covers the hello's key offer or the renewal's signing request, so a replay gets 
 attacker does not have.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cryptography.exceptions import InvalidSignature

@@ -4,8 +4,6 @@ The digest (SHA-256 of the root certificate in DER, 50 digits) lets a joining no
 sends the secret (128 random bits, 25 digits). docker's swarm uses the same form.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The text form of an autolocked swarm's unlock key: `SWMKEY-1-` and 32 bytes in base64, as in docker."""
 
-from __future__ import annotations
-
 import binascii
 from base64 import b64decode, b64encode
 from typing import Final

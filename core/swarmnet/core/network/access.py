@@ -4,8 +4,6 @@ The data path and the resolver apply an `Access`. Validation and `policy check` 
 Each network's own policy, between the sandboxes on it, is in policy.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

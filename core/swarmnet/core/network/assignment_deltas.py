@@ -4,8 +4,6 @@ Each part is kept as an encoded message of its parent's type, so that joining th
 Unlike submessages, bytes keep no earlier assignment and its keys in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

@@ -28,8 +28,6 @@ Release 0.1.0 ignores both siblings' meaning, 0.2.0 that of the second, and they
 any other. A missing number is 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce

@@ -5,8 +5,6 @@ from another replicated object, such as a task (core/schema.py). The index recor
 object and never looks inside it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -6,8 +6,6 @@ see it as a task of no service, which `task_view` builds.
 It can have no secrets or configs: a worker gets only those that an operator has given to a service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

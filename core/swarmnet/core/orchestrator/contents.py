@@ -1,7 +1,5 @@
 """Lookup of the data of secrets and configs, and of those that are templates."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from swarmnet.api.v1 import store_pb2 as store

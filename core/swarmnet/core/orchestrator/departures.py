@@ -1,7 +1,5 @@
 """The wording of a worker's announced departure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -1,7 +1,5 @@
 """The rules for a request to run a command in a task, whether a manager or the task's worker receives it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

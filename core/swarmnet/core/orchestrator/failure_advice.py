@@ -1,7 +1,5 @@
 """The commands that show why a service's tasks do not run."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Fixed addresses: which services may have one, and which services and tasks hold one."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.addressing.addresses import bare

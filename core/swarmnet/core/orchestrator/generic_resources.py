@@ -6,8 +6,6 @@ A task reserves a number of one kind, and learns from its environment which ones
       swarmnet service create --generic-resource gpu=1 ...        its tasks get DOCKER_RESOURCE_GPU=GPU-45cb
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 

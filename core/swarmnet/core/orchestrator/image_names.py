@@ -7,8 +7,6 @@ nginx:1, pulled                 nginx:1@sha256:DIGEST
 too long for a file name        BEGINNING~HASH, or BEGINNING~HASH@sha256:DIGEST
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The nodes on which a task would run, but might not be reachable."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 

@@ -3,8 +3,6 @@
 Rules change without replacing tasks, so a task's own spec may allow what was since revoked, or the reverse.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from swarmnet.api.v1 import store_pb2 as store

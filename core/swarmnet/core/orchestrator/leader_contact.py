@@ -1,7 +1,5 @@
 """What a worker knows of the swarm's leader, which decides whether it may restart a task itself."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The progress of a log request, which reads the tasks' logs in rounds."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final

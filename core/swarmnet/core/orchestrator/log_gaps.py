@@ -1,7 +1,5 @@
 """The output that a log stream lacks: how it is described, and which gaps fail the request."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from google.protobuf.timestamp_pb2 import Timestamp

@@ -1,7 +1,5 @@
 """The options of docker's json-file and local log drivers: rotation, and the attributes of each line."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Service modes: their docker names, and the properties of the job modes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types

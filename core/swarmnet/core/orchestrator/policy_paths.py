@@ -1,7 +1,5 @@
 """Verdicts for the paths that no network's policy covers: egress, published ports, and a task to itself."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial

@@ -8,8 +8,6 @@ The successor stays unassigned throughout, so the two tasks never run together. 
 if there is nothing to fetch. A successor that needs what its predecessor holds is READY without a node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 Names and numbers follow capabilities(7), getrlimit(2) and sysctl(8), spelled as in docker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from posixpath import normpath
 from typing import Final

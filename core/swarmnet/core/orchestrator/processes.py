@@ -1,7 +1,5 @@
 """Service options that container tasks support and process tasks do not."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmnet.api.v1 import types_pb2 as types

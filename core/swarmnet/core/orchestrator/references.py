@@ -1,7 +1,5 @@
 """An incrementally updated index of the objects that services refer to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal, TypeAlias
 

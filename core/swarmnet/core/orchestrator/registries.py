@@ -1,7 +1,5 @@
 """The parts of image names (https://github.com/distribution/reference)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 DOCKER_HUB: Final = "docker.io"

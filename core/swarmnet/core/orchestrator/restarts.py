@@ -1,7 +1,5 @@
 """Docker's restart policy, which decides whether and when an ended task is replaced."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Warnings about rules that are valid, but probably do not mean what their author intended."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeAlias

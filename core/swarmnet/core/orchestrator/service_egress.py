@@ -1,7 +1,5 @@
 """The egress mode and rules in a service's spec. core/network/rules/egress_policy.py defines the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from swarmnet.api.v1 import types_pb2 as types

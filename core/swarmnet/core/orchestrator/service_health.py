@@ -1,7 +1,5 @@
 """The health of a service, for `status`, the wait of a deploy, the metrics and the dashboard."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final

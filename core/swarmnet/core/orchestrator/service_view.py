@@ -1,7 +1,5 @@
 """A service with its task counts and health, as the API and the metrics report it."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent

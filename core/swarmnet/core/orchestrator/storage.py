@@ -4,8 +4,6 @@ A worker calls `classify` with what it finds on its host, and reports the result
 restarts in place then ask `holds_slot` and `may_be_shared`.
 """
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """A task's name, states and ports as shown to operators."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 

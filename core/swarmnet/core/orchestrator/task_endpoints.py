@@ -4,8 +4,6 @@ A task has an endpoint on each of its networks from its assignment until it has 
 that is being stopped can still answer. These endpoints are not stored: starting a task costs no extra write.
 """
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.addressing.addresses import Lease, TakenAddresses
 from swarmnet.core.network.index import EndpointIndex, endpoint_conflict_keys

@@ -1,7 +1,5 @@
 """A task's hostname, its /etc/hosts, and the DNS names under which its peers find it."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from contextlib import suppress
 from typing import Final

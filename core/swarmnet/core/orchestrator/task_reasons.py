@@ -1,7 +1,5 @@
 """The writer of a task's message and its reason code, and the reader of that code."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat import wording
 

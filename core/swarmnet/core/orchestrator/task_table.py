@@ -1,7 +1,5 @@
 """Reads and writes of tasks that also cover attachments, whose tasks are views of endpoints (attached.py)."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.attached import owner_of, task_view
 from swarmnet.core.orchestrator.placement import Placement

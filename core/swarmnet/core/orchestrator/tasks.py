@@ -1,7 +1,5 @@
 """Predicates on task states, shared by the control loops."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 
 

@@ -8,8 +8,6 @@
 This is the subset of Go templates that docker documents. Any other placeholder is rejected.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -10,8 +10,6 @@ from the call, and a late retry still finds its object:
 Managers of those releases record no digest. A retry of a call that they applied is compared with the object.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable
 from functools import cache

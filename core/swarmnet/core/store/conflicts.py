@@ -8,8 +8,6 @@ Keys are hashed to a fixed number of conflict rows. A collision only causes a re
 encode the rows as ScopeSecrets with reserved ids, because managers of 0.1.0 must apply them too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 from zlib import crc32

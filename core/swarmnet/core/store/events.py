@@ -4,8 +4,6 @@ Most changes produce an event, and few events are ever read. So an event is stor
 hundred bytes, and its protobuf message, ten times as large, is built on demand.
 """
 
-from __future__ import annotations
-
 import marshal
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ Kinds that hold secrets are left out. A decoded object pins the memory of its wh
 kilobytes. So only the newest changes, which control loops are about to read, stay decoded.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """The reason codes of key rotations and key events."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

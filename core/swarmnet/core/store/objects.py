@@ -1,7 +1,5 @@
 """The kinds of objects in the replicated state, and the types that describe their changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias, TypeVar

@@ -4,8 +4,6 @@ Every snapshot contains all ids, and one is taken every few thousand writes. Enc
 cost more than the writes, so they are encoded once, in blocks, as they arrive.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from itertools import islice

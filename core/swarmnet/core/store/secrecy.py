@@ -3,8 +3,6 @@
 `redact` hides them from every read-only interface: gRPC, the Docker API and the dashboard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, Final, TypeVar, cast

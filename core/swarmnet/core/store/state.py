@@ -7,8 +7,6 @@ which goes through the Raft log. A command is applied atomically, and only if it
 Stored messages are replaced, never modified. So a reader may keep one, and a snapshot is a shallow copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -3,8 +3,6 @@
 A worker's reconciliation pass reads the addresses of all its tasks. Parsing would take a tenth of its time.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_interface
 from typing import Final

@@ -1,7 +1,5 @@
 """Parsing and formatting of HOST, HOST:PORT, [V6]:PORT and bare IPv6 addresses."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.core.errors import InvalidArgument

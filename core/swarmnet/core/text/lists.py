@@ -1,7 +1,5 @@
 """Shortening of long lists for messages."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 

@@ -1,7 +1,5 @@
 """Escaping of untrusted text, so that it cannot control a terminal or forge a line of output."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parsing of durations and sizes such as `1m30s` and `64MiB`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

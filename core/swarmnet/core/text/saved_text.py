@@ -1,7 +1,5 @@
 """Decoding of text files in the encodings and line endings that common editors write."""
 
-from __future__ import annotations
-
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from contextlib import suppress
 from typing import Final

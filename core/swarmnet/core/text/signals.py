@@ -1,7 +1,5 @@
 """Parsing of signal names and numbers."""
 
-from __future__ import annotations
-
 import signal
 
 

@@ -1,7 +1,5 @@
 """Conversion between seconds and protobuf's Timestamp and Duration, with microsecond precision."""
 
-from __future__ import annotations
-
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 

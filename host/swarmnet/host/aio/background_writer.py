@@ -3,8 +3,6 @@
 asyncio's default executor may be busy unpacking images, and a disk write can take seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Cancellation of asyncio tasks, and of a block of code with a specific exception."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Many deadlines on one timer. This is cheaper than a timer per call when almost none expires."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar

@@ -1,7 +1,5 @@
 """Calls on a disk whose callers go on if the disk stalls."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -6,8 +6,6 @@ bytes), which blocks the poller and with it every connection of the process, unt
 more iterations. (grpcio 1.85)
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

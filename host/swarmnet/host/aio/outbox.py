@@ -1,7 +1,5 @@
 """A send queue for a stream that batches small items into shared messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A host that is powered off or disconnected does not even refuse a connection. Ca
 address once per round, unresponsive ones last, without waiting for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import AsyncGenerator, Iterable

@@ -4,8 +4,6 @@ A write fails if the server has just ended the call. gRPC then replaces the serv
 (grpc issue 36066), so a rejection loses its reason and a successful call appears to have failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final, TypeVar
 

@@ -4,8 +4,6 @@ The two ends do their own flow control. Each can therefore always read its strea
 managers between them hold at most one window, however far gRPC's windows grow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Alignment of periodic timers, so that an idle process wakes once for all of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

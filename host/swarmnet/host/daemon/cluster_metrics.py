@@ -1,7 +1,5 @@
 """The cluster's metrics that managers and store-mode workers both export, so that one alert serves both."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from prometheus_client.core import GaugeMetricFamily, Metric

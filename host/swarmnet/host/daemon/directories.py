@@ -1,7 +1,5 @@
 """Creation of a daemon's directories, and the check that this release can read their state format."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -5,8 +5,6 @@ them, and tracebacks omit local variables. Control characters in untrusted text 
 cannot drive a terminal or forge a line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

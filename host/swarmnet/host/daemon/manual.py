@@ -1,7 +1,5 @@
 """Paths of the manual's pages, for messages that refer to them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

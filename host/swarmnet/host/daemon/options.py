@@ -1,7 +1,5 @@
 """Command-line options shared by the manager and the worker."""
 
-from __future__ import annotations
-
 import argparse
 
 from swarmnet.host.daemon import logs

@@ -1,7 +1,5 @@
 """Queries between the manager and the worker on one host, over their Unix sockets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """systemd integration: status notifications (sd_notify(3)) and the file descriptor store."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import MutableMapping, Sequence

@@ -5,8 +5,6 @@ reasons, never a request, a response or an error's text. The current span is pro
 W3C Trace Context.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Iterator, Mapping

@@ -5,8 +5,6 @@ Time in which the process waits for a CPU or a disk does not count. If the whole
 messages.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -1,7 +1,5 @@
 """The local address that a node chooses when it joins a swarm, and keeps across restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """gRPC channels from a node to managers, and the translation of their errors."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing
 from typing import Final, TypeVar

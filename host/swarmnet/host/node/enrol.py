@@ -6,8 +6,6 @@ token, a second connection trusts that root alone and sends the token. Until the
 unauthenticated, so its error texts are neither shown nor trusted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A node's identity: its certificate, its private key and the root CAs that it trusts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final

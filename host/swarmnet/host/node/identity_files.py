@@ -4,8 +4,6 @@ A renewal first writes the new key next to the old one, so the key exists for wh
 leaves behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, Protocol

@@ -8,8 +8,6 @@ A certificate that is not valid cannot be renewed over TLS. The node then uses a
 key, in memory, so a wrong clock or a full disk costs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """A blocking, read-only client of OCI registries (https://github.com/opencontainers/distribution-spec)."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

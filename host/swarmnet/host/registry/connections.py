@@ -3,8 +3,6 @@
 urllib3 waits for each address in turn, so a host whose IPv6 route leads nowhere would never get to IPv4.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The failures of registry requests: which are worth repeating, and how to explain them."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

@@ -1,7 +1,5 @@
 """Registry requests in subprocesses, which can be cancelled and keep HTTP libraries out of the daemons."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

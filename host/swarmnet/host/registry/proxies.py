@@ -4,8 +4,6 @@ NO_PROXY has the forms that Docker reads (https://pkg.go.dev/golang.org/x/net/ht
 of which requests and urllib ignore.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from base64 import b64encode

@@ -4,8 +4,6 @@ They are environment variables, like those for proxies, so that both daemons and
 them.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from pathlib import Path

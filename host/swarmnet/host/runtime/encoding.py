@@ -1,7 +1,5 @@
 """UTF-8 for all text, regardless of the locale, as in docker."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -1,7 +1,5 @@
 """The command that starts this Python again, for child processes."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

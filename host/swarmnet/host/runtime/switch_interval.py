@@ -1,7 +1,5 @@
 """Sharing of the GIL between the event loop and CPU-bound threads."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The identity of the current boot, and the file systems that end with it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """A minimal wrapper of bpf(2) that loads eBPF programs into the kernel (linux/bpf.h)."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

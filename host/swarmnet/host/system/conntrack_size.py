@@ -1,7 +1,5 @@
 """The sysctls for the size of the conntrack table. Only the machine's own namespace may write them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

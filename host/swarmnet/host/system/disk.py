@@ -1,7 +1,5 @@
 """Free space, sync latency and faults of a disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Package names and install commands of this Linux distribution, for remedies and for make."""
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import Mapping

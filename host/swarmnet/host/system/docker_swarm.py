@@ -1,7 +1,5 @@
 """Detection of Docker's swarm on this host."""
 
-from __future__ import annotations
-
 import errno
 import json
 import socket

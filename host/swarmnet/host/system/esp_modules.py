@@ -1,7 +1,5 @@
 """The kernel modules that encrypted networks need, and the conditions of a host that is about to lose one."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types

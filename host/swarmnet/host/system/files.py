@@ -1,7 +1,5 @@
 """Atomic, durable file updates: after a crash or power loss a file has its old or its new content."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

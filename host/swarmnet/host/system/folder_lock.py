@@ -1,7 +1,5 @@
 """An advisory lock on a directory, for clients on any operating system."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

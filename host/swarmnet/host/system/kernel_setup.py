@@ -1,7 +1,5 @@
 """The administrator's settings that withhold kernel features, and remedies in the distribution's words."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from glob import glob

@@ -7,8 +7,6 @@ Every task's shim imports this module, so it imports little. `ctypes` creates so
 which adds a third to the interpreter's start-up time; only the functions that need it import it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from _ctypes import FUNCFLAG_CDECL, FUNCFLAG_USE_ERRNO, CFuncPtr, _SimpleCData, dlopen, get_errno

@@ -1,7 +1,5 @@
 """The OOM scores of a daemon's child processes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 

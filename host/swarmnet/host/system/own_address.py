@@ -1,7 +1,5 @@
 """Detection and validation of the address that this host advertises."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Files that only their owner can read. Short commands import this module, so it imports little."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import BinaryIO

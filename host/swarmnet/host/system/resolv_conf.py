@@ -1,7 +1,5 @@
 """Reading the host's resolv.conf(5), and deriving a task's from it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The library knows the system call numbers of each architecture and builds an eff
 about 20 ms, so callers should cache filters that they use often.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Classic BPF filters on sockets."""
 
-from __future__ import annotations
-
 import socket
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tells a stalled disk from a busy disk, a busy CPU and a paused process."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

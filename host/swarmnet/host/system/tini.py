@@ -1,7 +1,5 @@
 """The location of the static tini, which is the init of process tasks."""
 
-from __future__ import annotations
-
 import os
 
 _PROGRAMS = (

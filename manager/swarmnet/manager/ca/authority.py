@@ -4,8 +4,6 @@ A certificate's subject is the holder's identity: CN = node id, OU = role, O = c
 the subject, and uses only the public key of a signing request.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final

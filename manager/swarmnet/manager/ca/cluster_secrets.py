@@ -1,7 +1,5 @@
 """Access to the cluster's secrets: CA key, endpoint signing key, join tokens and unlock key."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.core.store.state import Transaction
 

@@ -3,8 +3,6 @@
 The private key is encrypted with the key-encryption key, as Raft's data keys are (keyfile.py).
 """
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ The other files are then re-encrypted, and finally the old key is dropped. So wh
 files open with exactly one unlock key, or need none.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

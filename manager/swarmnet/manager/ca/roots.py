@@ -1,7 +1,5 @@
 """The cluster's trusted and issuing roots, and validation of a root that an operator supplies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final, TypeVar

@@ -1,7 +1,5 @@
 """The cluster's current join tokens, and the check of a presented one."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import store_pb2 as store

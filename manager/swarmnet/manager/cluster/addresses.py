@@ -1,7 +1,5 @@
 """Gives Raft the other managers' addresses, from the replicated state and from `swarmnet swarm reconnect`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """A manager's contact with the other managers: its own with the majority, and the leader's with each."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection

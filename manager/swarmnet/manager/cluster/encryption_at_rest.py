@@ -8,8 +8,6 @@ Removed secrets are erased by replacing Raft's data key, at a limited rate. That
 and the disk, not by events, so it also works on a manager that was down or received a snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol, cast

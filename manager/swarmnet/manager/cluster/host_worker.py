@@ -4,8 +4,6 @@ That worker counts as a manager in placement constraints, and so receives the ta
 managers. A worker therefore cannot claim this itself: only a manager's report counts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

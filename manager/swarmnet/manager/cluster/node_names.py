@@ -5,8 +5,6 @@ therefore take another worker's name and receive its tasks and secrets. So a nam
 until an operator decides otherwise.
 """
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.store.state import Transaction
 

@@ -1,7 +1,5 @@
 """Audit events about managers that Raft detects as duplicated or restored from a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final

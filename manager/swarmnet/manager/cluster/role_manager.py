@@ -5,8 +5,6 @@ from Raft, and then becomes a worker. Managers are removed one at a time, and ne
 A demoted leader first transfers leadership, and its successor removes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import suppress

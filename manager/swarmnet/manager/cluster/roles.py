@@ -1,7 +1,5 @@
 """Helpers for a node's current and desired role, and the checks before a promotion or demotion."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Collection
 

@@ -11,8 +11,6 @@ its new certificate over a connection that uses it. The rotation waits for nodes
 removed ones. It also waits a while for connected clients, and locks out those that have not renewed.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import time

@@ -4,8 +4,6 @@ An operator has to run `swarmnet swarm reconnect` on their hosts, so they get lo
 before their tasks are replaced. The liveness loop sets Node.stranded until they return or time out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -8,8 +8,6 @@ The epochs of the scope "gossip" decide the scheme of gossip in all scopes. Each
 without a signing key, because their peers cannot tell.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types

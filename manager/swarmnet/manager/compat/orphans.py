@@ -3,8 +3,6 @@
 Such a worker starts new tasks without waiting for unassigned ones, and does not report when those have ended.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -1,7 +1,5 @@
 """Rejection of service and network options that a node of an older release would misread."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

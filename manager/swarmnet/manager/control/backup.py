@@ -1,7 +1,5 @@
 """The Backup RPC. The manager encrypts the replicated state, so that no secret leaves it in plaintext."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Iterator

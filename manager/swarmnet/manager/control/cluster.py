@@ -1,7 +1,5 @@
 """RPCs for the cluster's settings, join tokens and root CA."""
 
-from __future__ import annotations
-
 import secrets
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Validation and update of the cluster settings that an operator can choose at `swarm init` or later."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """RPCs for configs: small named blobs with immutable data and replaceable labels."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, InvalidArgument

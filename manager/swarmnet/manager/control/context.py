@@ -1,7 +1,5 @@
 """The context and base class shared by the control API's groups of RPC handlers."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """CheckChanges, which runs the handlers of other RPCs on one transaction that is never committed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

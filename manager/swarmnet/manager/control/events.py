@@ -1,7 +1,5 @@
 """RPCs that list, stream and record swarm events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from typing import Any

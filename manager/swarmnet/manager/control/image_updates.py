@@ -1,7 +1,5 @@
 """The limits of UpdateServiceImage, whose caller may choose a service's tag or digest and nothing else."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """RPCs that list key scopes (their epochs and entitled nodes) and request key rotations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final

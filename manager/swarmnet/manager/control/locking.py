@@ -1,7 +1,5 @@
 """Autolock: the swarm's setting, the unlock key, and tracking of which managers have applied them."""
 
-from __future__ import annotations
-
 import secrets
 
 from swarmnet.api.v1 import control_pb2 as control

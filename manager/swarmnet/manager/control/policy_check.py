@@ -1,7 +1,5 @@
 """The answer to CheckPolicy: a verdict for each path between two ends."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -1,7 +1,5 @@
 """RPCs that report the Raft status and transfer leadership."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Secret RPCs. A secret's data goes only to the tasks that use it; no RPC returns it."""
 
-from __future__ import annotations
-
 from hmac import compare_digest
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -1,7 +1,5 @@
 """The control API servicer, assembled from its groups of RPC handlers."""
 
-from __future__ import annotations
-
 from swarmnet.manager.control.backup import BackupHandlers
 from swarmnet.manager.control.clients import ClientHandlers
 from swarmnet.manager.control.cluster import ClusterHandlers

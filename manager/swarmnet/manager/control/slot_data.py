@@ -1,7 +1,5 @@
 """What operators see of the nodes that hold a slot's data: waiting slots, and volumes that stayed behind."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

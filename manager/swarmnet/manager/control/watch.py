@@ -1,7 +1,5 @@
 """The Watch RPC, which streams object changes so that clients need not poll."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from itertools import zip_longest
 from typing import Any, Final

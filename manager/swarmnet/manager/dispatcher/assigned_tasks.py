@@ -3,8 +3,6 @@
 Workers get no templates. A secret or config that is a template is sent for each task under its own id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ A task stays in the assignment until it has ended; a desired state above RUNNING
 task's reported state and message are not sent back, so that a report causes no new assignment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """The down workers whose data path address is of no use to their peers any more."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Group commit: combines the transactions of many worker sessions into one Raft command."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

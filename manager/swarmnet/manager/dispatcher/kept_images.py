@@ -1,7 +1,5 @@
 """The images that workers must not collect. All get the same set, since a rollback may use any node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

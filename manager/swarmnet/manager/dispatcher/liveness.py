@@ -1,7 +1,5 @@
 """Worker failure detection: a worker that is silent for three heartbeat periods is marked down."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

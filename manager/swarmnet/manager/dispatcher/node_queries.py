@@ -1,7 +1,5 @@
 """Node queries: the leader's questions to workers, sent over their dispatcher sessions with a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from itertools import count

@@ -1,7 +1,5 @@
 """Turns workers' notices into audit events, attributed to the sending node and rate-limited."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress

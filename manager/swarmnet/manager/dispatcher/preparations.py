@@ -1,7 +1,5 @@
 """Stores the workers' reports on the successors whose images they get ready."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator import preparation

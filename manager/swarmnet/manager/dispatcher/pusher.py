@@ -5,8 +5,6 @@ changes again after its turn waits for the next round. A small change of a node'
 overtakes a round that only updates peer lists.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice

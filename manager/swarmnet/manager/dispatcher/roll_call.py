@@ -1,7 +1,5 @@
 """Confirms that workers are alive now. Heartbeats reveal a lost host too late to protect a quorum."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final

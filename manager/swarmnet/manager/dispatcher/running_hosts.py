@@ -4,8 +4,6 @@ Tasks outlive their worker, so replacing a single writer on such a host would ma
 is any TCP answer from the worker's gossip address. `RunningHosts` decides, and `HostProbes` connects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """The services on each network, with the names, virtual IPs and ports that assignments carry."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher

@@ -1,7 +1,5 @@
 """Evidence on whether the leader's own network works, for when it hears no worker on another host."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import aclosing

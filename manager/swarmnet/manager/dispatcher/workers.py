@@ -1,7 +1,5 @@
 """The ring of workers from which each gets its gossip seeds. A change of one node affects few others."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable
 from typing import Final, TypeAlias

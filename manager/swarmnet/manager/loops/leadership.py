@@ -1,7 +1,5 @@
 """Runs the control loops while this manager is the Raft leader, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol

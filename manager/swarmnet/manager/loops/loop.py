@@ -5,8 +5,6 @@ returns when to run again. Its pending work is in a work queue (workqueue.py). I
 work (see Batch), its own commit wakes the loop for the next pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -24,8 +24,6 @@ Everything else is read from the state's indexes, so there is no second copy tha
 Delays are measured on the monotonic clock (core/moment.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import chain

@@ -1,7 +1,5 @@
 """The workers' key reports, kept in the leader's memory. Workers send them again to a new leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import lru_cache

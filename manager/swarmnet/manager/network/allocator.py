@@ -7,8 +7,6 @@ SAs with these SPIs. Their keys differ in any case, since keys are derived from 
 (core/network/keys/derivation.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from swarmnet.api.v1 import types_pb2 as types

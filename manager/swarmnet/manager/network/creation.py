@@ -1,7 +1,5 @@
 """Creation of a network, with everything that is allocated to it."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists
 from swarmnet.core.store.state import Transaction

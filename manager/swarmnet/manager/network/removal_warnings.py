@@ -1,7 +1,5 @@
 """Warnings about removing a node: its tasks may go on sending plaintext, and peers may go on admitting it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 

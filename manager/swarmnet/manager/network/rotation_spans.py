@@ -1,7 +1,5 @@
 """Tracing of key rotations on the leader: one trace per rotation, with a span for each phase."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from opentelemetry.context import Context

@@ -1,7 +1,5 @@
 """The control loop that requests addresses for services and tasks from the network's allocator."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import chain, islice

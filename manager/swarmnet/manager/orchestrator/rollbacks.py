@@ -6,8 +6,6 @@ is refused here. Published ports are never reserved: another service may take a 
 addresses are reserved for as long as those objects.
 """
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.store.state import Transaction

@@ -1,7 +1,5 @@
 """The scheduler's rules for successors that are promised a node while their predecessors serve."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 

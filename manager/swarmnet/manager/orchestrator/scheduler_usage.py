@@ -1,7 +1,5 @@
 """The scheduler's view of node usage, and of how a service is spread over groups of nodes."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

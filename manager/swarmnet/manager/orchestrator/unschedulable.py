@@ -5,8 +5,6 @@ change may also outdate the reason, which describes all nodes. The reason is rec
 cheap, and otherwise periodically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol

@@ -6,8 +6,6 @@ reported free space, and only if a majority has space. If most disks are full, t
 proposals that could not commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final

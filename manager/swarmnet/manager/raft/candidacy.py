@@ -1,7 +1,5 @@
 """A manager's part in elections: sending pre-votes, campaigning, and deciding on votes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 

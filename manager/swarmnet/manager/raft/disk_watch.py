@@ -4,8 +4,6 @@
 starved or paused process sees no stall.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -7,8 +7,6 @@ are exempt. (Ongaro, Consensus: Bridging Theory and Practice, 3.10, 4.2.3 and 9.
 CheckQuorum.)
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from typing import Final

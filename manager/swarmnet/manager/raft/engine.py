@@ -13,8 +13,6 @@ A follower's reply to new entries is processed in a later step, so the leader ne
 quorum before its own disk has the entries. A single member gets no replies, so it syncs before each tick.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

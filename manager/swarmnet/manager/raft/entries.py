@@ -5,8 +5,6 @@ repeats the type byte, because the library strips its own before decoding, and t
 command or a membership change. Anything else is rejected before it reaches the log.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 

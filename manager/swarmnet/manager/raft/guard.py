@@ -14,8 +14,6 @@ Each rule prevents a case, seen in tests, in which the library lost acknowledged
   6. If a leader contradicts a committed entry, Raft's safety is already lost: stop and change nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeAlias
 

@@ -5,8 +5,6 @@ So the leader rejects proposals with NotLeader (they are retried on the next lea
 follower has caught up, and resumes if none takes over in time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -9,8 +9,6 @@ one this was written for.
 """
 # ruff: noqa: SLF001  the library's hooks for its owner have leading underscores
 
-from __future__ import annotations
-
 import _socket
 import os
 import socket

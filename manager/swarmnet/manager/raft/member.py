@@ -1,7 +1,5 @@
 """Raft members, log positions and ages, and their protobuf conversions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import NamedTuple

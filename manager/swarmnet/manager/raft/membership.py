@@ -5,8 +5,6 @@ manager must take part before its own addition can commit, so a joiner gets its 
 appended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ engine's results are processed in order, so proposal results, snapshots and lead
 consistent with what the state machine has applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -6,8 +6,6 @@ reply once, which saves work on both sides. Paxos calls this optimization "thrif
 More Consensus in Egalitarian Parliaments, SOSP 2013).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from typing import Final

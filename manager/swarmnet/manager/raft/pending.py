@@ -1,7 +1,5 @@
 """Futures for requests to the engine. Each has a timeout, because pysyncobj may never call back."""
 
-from __future__ import annotations
-
 import asyncio
 
 from swarmnet.core.errors import NotLeader, OutcomeUnknown, SwarmnetError

@@ -8,8 +8,6 @@ Consensus: Bridging Theory and Practice, 4.1: servers process requests from serv
 latest configuration.)
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

@@ -13,8 +13,6 @@ Enough peers are a set that intersects every quorum of which this manager can ha
 A copy of a sole manager waits briefly, because managers that joined since will try to connect to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 

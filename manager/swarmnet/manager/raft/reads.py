@@ -4,8 +4,6 @@ One round of probes serves all readers that were waiting when it started. They m
 machine has applied the commit index from the start of the round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final

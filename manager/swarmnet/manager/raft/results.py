@@ -1,7 +1,5 @@
 """Delivery of committed commands, snapshots, and leadership and membership changes to the event loop."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -9,8 +9,6 @@ its age greater than any earlier one.
 Promises made while none of the currently reachable peers was present cannot be detected.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Raft's status and metrics, for operators and Prometheus."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The Raft thread, whose own event loop runs Raft and its connections and may block on the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

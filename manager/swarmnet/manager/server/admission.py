@@ -5,8 +5,6 @@ TLS has verified against the cluster's root. For a call that a manager forwards,
 metadata.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ gRPC limits a port's total connections and the handshake time, but not connectio
 scans the process's sockets and shuts down the excess.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

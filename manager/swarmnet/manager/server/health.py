@@ -1,7 +1,5 @@
 """gRPC's standard health service, in which Control is serving only while the manager can answer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The gRPC interceptor of all manager servers: authentication, authorization and error encoding."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import Counter

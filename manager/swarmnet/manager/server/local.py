@@ -1,8 +1,6 @@
 """The Local gRPC service on the manager's unix socket, through which root creates, joins
 and leaves swarms."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing

@@ -4,8 +4,6 @@ It lets the other managers distinguish a locked manager from a stopped one. It h
 input.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

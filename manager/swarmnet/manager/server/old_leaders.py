@@ -1,7 +1,5 @@
 """The checks that a follower makes before it forwards a call to a leader that may run an older release."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

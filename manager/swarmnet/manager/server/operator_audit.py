@@ -1,7 +1,5 @@
 """Audit events that record which operator performed an action."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.identity.clients import known_client
 from swarmnet.core.store.state import State

@@ -1,7 +1,5 @@
 """Mutual TLS for Raft connections: TLS 1.3, only this swarm's roots, and the current certificate."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Raft's view of the managers, and the gRPC channel to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

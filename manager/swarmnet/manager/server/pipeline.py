@@ -4,8 +4,6 @@ gRPC's Python server adds three times a call's own cost to each unary call, and 
 one. Each pipelined call runs as its own task, through the same interceptor and gateway as a unary call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable, Mapping

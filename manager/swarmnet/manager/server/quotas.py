@@ -4,8 +4,6 @@ An open call holds its request, and then its response until the caller has read 
 not limited, because they are fully trusted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Rate limits: a token bucket per address for the bootstrap port, and a delay between unlock attempts."""
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Audit events for refused calls, aggregated per time window so that a flood produces few events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

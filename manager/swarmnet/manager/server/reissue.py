@@ -4,8 +4,6 @@ TLS rejects such a certificate, so the request arrives unauthenticated. The new 
 key and changes no state. A copy or a replay therefore gains nothing over a copy of a valid certificate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 

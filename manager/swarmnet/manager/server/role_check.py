@@ -5,8 +5,6 @@ streams that a removed or demoted manager forwarded, since it could otherwise ke
 that follow the state end when this manager loses the majority, since they would stay open and empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A stream's first send carries the headers. If that send is cancelled, gRPC has s
 record it. It sends them again with the status, which fails, and the caller hangs forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Any

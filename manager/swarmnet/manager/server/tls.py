@@ -1,7 +1,5 @@
 """gRPC server options and TLS credentials for the manager's listeners."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, cast
 

@@ -1,7 +1,5 @@
 """Lookup of the object that a request refers to: by ID, name or unique ID prefix, in that order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NoReturn, Protocol, TypeVar
 

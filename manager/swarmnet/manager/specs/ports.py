@@ -6,8 +6,6 @@ Every worker accepts connections on ports in ingress mode. The first such port c
     service "ingress"    global; its task on each node forwards incoming connections to those tasks
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network

@@ -3,8 +3,6 @@
 A service uses the objects in its spec and, until an update finishes, those in its rollback target.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterable
 from typing import Literal

@@ -1,7 +1,5 @@
 """Registry credentials of services. Like secrets, they go only to nodes with a task; no RPC returns them."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types

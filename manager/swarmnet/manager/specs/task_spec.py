@@ -1,7 +1,5 @@
 """Validation of a service's per-task options: resources, mounts, privileges, health checks and files."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Validation of the templates in services, secrets and configs, by expanding them for a sample task."""
 
-from __future__ import annotations
-
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Workers do the same (worker/address/host_address.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

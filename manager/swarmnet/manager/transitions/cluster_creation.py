@@ -1,7 +1,5 @@
 """The options of `swarm init`, and the command that creates a new cluster's first objects."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass

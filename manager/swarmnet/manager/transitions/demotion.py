@@ -4,8 +4,6 @@ The leader has already removed the node from Raft, so nothing here affects the q
 happened while this manager was down, so it asks for its role whenever it can reach no other manager.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A manager's departure from its swarm, which must not break the quorum unless forced."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`swarm init` and `swarm join` on a manager. Both follow `ManagerFiles.begin`."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

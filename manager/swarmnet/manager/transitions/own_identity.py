@@ -7,8 +7,6 @@ a member.
 A certificate that is expired or not yet valid stays on disk, because the clock may be wrong.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import datetime
 

@@ -3,8 +3,6 @@
 The worker keeps its role until this manager is a Raft member, so either side can restart the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ In both cases the state may be older than what the workers have seen, and the ot
 secrets. So those managers are removed, and every key is replaced with one that no node has used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """The on-disk record of a promotion or demotion in progress, from which a restarted manager resumes."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

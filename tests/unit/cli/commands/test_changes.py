@@ -1,7 +1,5 @@
 """Tests of mutating commands: their requests, output and errors."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from tests.support.timeouts import TIMEOUT_S

@@ -1,7 +1,5 @@
 """Tests of shell completion and the generated scripts."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Iterator

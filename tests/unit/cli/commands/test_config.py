@@ -1,7 +1,5 @@
 """Tests of `swarmnet config`."""
 
-from __future__ import annotations
-
 import io
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests of `swarmnet encryption status` and `verify`."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.fake_swarm import Host
 

@@ -1,7 +1,5 @@
 """Tests of `swarmnet events`: docker's formats, filters, times and failover."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the output of `swarmnet exec` on terminals and pipes."""
 
-from __future__ import annotations
-
 import io
 import os
 import signal

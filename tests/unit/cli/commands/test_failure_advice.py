@@ -1,7 +1,5 @@
 """Tests that each report of a failing task names the command that shows the cause."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

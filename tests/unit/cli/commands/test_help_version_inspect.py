@@ -1,7 +1,5 @@
 """Tests of the generic commands `help`, `version` and `inspect`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

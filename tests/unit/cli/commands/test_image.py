@@ -1,7 +1,5 @@
 """Tests of `swarmnet image`."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """`swarmnet inspect` has every field of the Docker API, and differs only where the manual says so."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Keys, tokens and passphrases are read however they were copied and saved."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable
 from io import BytesIO

@@ -1,7 +1,5 @@
 """Tests of `swarmnet swarm unlock`, `unlock-key` and --autolock."""
 
-from __future__ import annotations
-
 from io import BytesIO, TextIOWrapper
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `network migrate`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

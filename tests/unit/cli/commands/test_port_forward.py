@@ -1,7 +1,5 @@
 """`swarmnet port-forward`: real sockets and streams from the listener through a follower to a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

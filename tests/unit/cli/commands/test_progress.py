@@ -1,7 +1,5 @@
 """Tests of progress output for service convergence and key rotation."""
 
-from __future__ import annotations
-
 import io
 import random
 import sys

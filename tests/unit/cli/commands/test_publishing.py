@@ -1,7 +1,5 @@
 """The host address and client address in --publish."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -1,7 +1,5 @@
 """Tests of `swarmnet raft`, `swarm backup`, `swarm restore` and forced recovery."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from io import BytesIO, TextIOWrapper

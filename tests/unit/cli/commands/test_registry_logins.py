@@ -1,7 +1,5 @@
 """`--with-registry-auth` reads the credentials that docker reads, and names the fault in any others."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode, encodebytes
 from collections.abc import Iterator

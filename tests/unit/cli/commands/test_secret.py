@@ -1,7 +1,5 @@
 """Tests of `swarmnet secret`."""
 
-from __future__ import annotations
-
 import io
 import json
 from types import SimpleNamespace

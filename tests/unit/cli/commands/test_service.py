@@ -1,7 +1,5 @@
 """Tests of `swarmnet service create`, `update` and `rollback`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that `service logs` is byte-exact in a pipe and escaped on a terminal."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of docker's alternative spellings of service options, and of updates to existing entries."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests of `connectivity test --service`."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.fake_swarm import Host
 

@@ -1,7 +1,5 @@
 """Tests of `swarmnet stack` against a real manager API, and of its compatibility with docker's client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import nullcontext

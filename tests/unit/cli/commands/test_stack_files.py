@@ -1,7 +1,5 @@
 """Stack files: values that are easily misread, merges, and limits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The three states of `--stateful` and its label, in the CLI and the Docker API."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `swarmnet swarm`, `run` and `info`, which use the local daemons' sockets."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

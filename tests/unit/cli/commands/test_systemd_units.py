@@ -1,7 +1,5 @@
 """`swarmnet systemd-units`. tests/install/try-package also starts the written units under systemd."""
 
-from __future__ import annotations
-
 import os
 import sys
 import sysconfig

@@ -1,7 +1,5 @@
 """`--with-worker` on `swarm init` and `swarm join`."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.fake_swarm import FakeSwarm, Host
 

@@ -1,7 +1,5 @@
 """Tests of connecting to managers: addresses, failover, TLS, certificate renewal and error messages."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

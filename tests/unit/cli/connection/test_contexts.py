@@ -1,7 +1,5 @@
 """Tests of contexts: selection, storage and errors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A command that cannot write credentials or a context keeps the previous ones, and can be repeated."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

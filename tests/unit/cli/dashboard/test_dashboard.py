@@ -1,7 +1,5 @@
 """Tests of the dashboard's view, server and reader."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

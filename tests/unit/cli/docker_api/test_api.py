@@ -1,7 +1,5 @@
 """Tests that the Engine API responds like a Docker engine that is a swarm manager."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """The stack file that the gateway infers from the requests of `docker stack deploy`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of forwarding to the local Docker engine, using a fake engine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests that errors have the engine's status codes and the wording that clients match on."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any, Final
 

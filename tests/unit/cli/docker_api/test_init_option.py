@@ -1,7 +1,5 @@
 """`Init: false` in the Engine API, which the docker CLI also sends when the user gave no option."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.cli.docker_api.test_api import web
 from tests.unit.control_api import make_swarm

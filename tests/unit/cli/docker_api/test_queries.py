@@ -1,7 +1,5 @@
 """Tests of the Engine API's filters, task lookups and logs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Tests that `docker swarm init`, `join`, `leave` and `info` use the daemons on the gateway's host."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.control_api import make_swarm
 from tests.unit.docker_gateway import serving

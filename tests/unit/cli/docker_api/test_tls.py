@@ -1,7 +1,5 @@
 """Tests of the Engine API over TCP: client certificates, revocation and half-close."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """`swarmnet status` names the hosts, the direction, the port and the fix of each node condition."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -1,7 +1,5 @@
 """Tests of the findings and fixes of `status` and `doctor`."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import tarfile

@@ -1,7 +1,5 @@
 """The warning about rules that make ESP offload unsafe. tests/kernel has it with real rules."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

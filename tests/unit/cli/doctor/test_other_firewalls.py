@@ -1,7 +1,5 @@
 """Tests of the blocked ports that `doctor` reports, with real rules in a separate network namespace."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that missing programs are distinguished from missing kernel features."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tests of the findings about unreachable managers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`status`, `node` and `encryption verify` on a store-mode host, against a fake worker."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of how `node ls`, `status` and `doctor` report unreachable workers and duplicate hostnames."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a lab's swarm forms even if responses are lost on a slow machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The demo's pinger counts lost pings, and does not take a stall for loss."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The demo repeats a command that timed out, and no other."""
 
-from __future__ import annotations
-
 import io
 import os
 from contextlib import redirect_stderr

@@ -1,7 +1,5 @@
 """Tests of the demo's packet classification and injected packets."""
 
-from __future__ import annotations
-
 import struct
 from ipaddress import IPv4Address
 

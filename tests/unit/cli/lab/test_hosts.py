@@ -1,7 +1,5 @@
 """Tests of a lab's host plan and scratch directories."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

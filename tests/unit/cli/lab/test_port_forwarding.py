@@ -1,7 +1,5 @@
 """Tests of port forwarding into a user-mode-linux lab over a console."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

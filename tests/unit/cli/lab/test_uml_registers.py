@@ -1,7 +1,5 @@
 """Tests of the AMX workaround for user-mode-linux. They run on any x86 processor."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of templates that rely on Docker's Go types. The expected output is that of Docker 28."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.fake_swarm import Host
 

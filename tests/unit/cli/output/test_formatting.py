@@ -1,7 +1,5 @@
 """Tests of templates, durations, tables and help texts."""
 
-from __future__ import annotations
-
 import inspect
 import io
 import time

@@ -1,7 +1,5 @@
 """Tests of the options of list and inspect commands. Exact output is in tests/golden."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

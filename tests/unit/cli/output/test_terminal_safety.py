@@ -1,7 +1,5 @@
 """Tests that untrusted text cannot send control sequences to a terminal, and reaches pipes unchanged."""
 
-from __future__ import annotations
-
 import ast
 import io
 import json

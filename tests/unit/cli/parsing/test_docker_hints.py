@@ -1,7 +1,5 @@
 """Tests of the hints for docker commands and options that swarmnet lacks."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

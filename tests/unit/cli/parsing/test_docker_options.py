@@ -1,7 +1,5 @@
 """Tests that docs/docker-options.md gives the true status of each docker option."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 

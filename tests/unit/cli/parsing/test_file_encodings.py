@@ -1,7 +1,5 @@
 """Tests of env files and stack files in the encodings that editors and spreadsheets save, in any locale."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

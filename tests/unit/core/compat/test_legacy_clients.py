@@ -1,7 +1,5 @@
 """Clients move from the key table to their own table once the cluster version allows."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit import local_raft as local
 

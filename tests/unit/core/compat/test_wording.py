@@ -1,7 +1,5 @@
 """Decisions follow reason codes, and the released texts where an older peer gives no code."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -1,7 +1,5 @@
 """Stack files produce the same requests as the docker CLI 28.2, which asked.json records."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

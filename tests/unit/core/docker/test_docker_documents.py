@@ -1,7 +1,5 @@
 """Docker API documents have the same shape as a real engine's responses."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.docker_recording import call, differences
 

@@ -1,7 +1,5 @@
 """Docker API service requests convert to ServiceSpecs and are returned as they were sent."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the labels that carry policy rules and port options through Docker's API."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.core.docker.service_request import ServiceRequest, service_request

@@ -1,7 +1,5 @@
 """What a deploy tells the managers about its stack file."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

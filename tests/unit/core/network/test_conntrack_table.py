@@ -1,7 +1,5 @@
 """The size of the conntrack table, and the readings that make it count as too full."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.api.v1.types_pb2 import NodeCondition

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from dataclasses import replace
 from hashlib import sha256
 from ipaddress import ip_address

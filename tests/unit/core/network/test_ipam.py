@@ -1,7 +1,5 @@
 """Subnet options, and the addresses that remain for tasks."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

@@ -1,7 +1,5 @@
 """Incremental allocation of subnets and indices gives the same result as scanning all networks."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

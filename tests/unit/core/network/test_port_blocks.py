@@ -1,7 +1,5 @@
 """The aligned blocks in which the kernel looks up a rule's port range."""
 
-from __future__ import annotations
-
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Checks the code against the test vectors in docs/, which openssl and bash generate independently."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

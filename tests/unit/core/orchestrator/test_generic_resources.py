@@ -1,7 +1,5 @@
 """Tests of parsing and assigning generic resources."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.core.errors import InvalidArgument

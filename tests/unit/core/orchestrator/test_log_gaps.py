@@ -1,7 +1,5 @@
 """Which silent nodes leave a log incomplete."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 

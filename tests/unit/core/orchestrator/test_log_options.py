@@ -1,7 +1,5 @@
 """Tests of the log options for rotation and attributes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

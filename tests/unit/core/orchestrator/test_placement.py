@@ -1,7 +1,5 @@
 """Tests that the incremental task and address indexes match a full recount."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Tests of the verdict on a service's health."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that docker's documented placeholders expand as in docker, and that all others are rejected."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

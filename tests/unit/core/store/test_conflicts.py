@@ -1,7 +1,5 @@
 """Preconditions on absence: of two conflicting concurrent transactions, the second is rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The history of recent changes, from which watches resume."""
 
-from __future__ import annotations
-
 import random
 import sys
 

@@ -1,7 +1,5 @@
 """Every field of a spec is public or secret, and no read-only interface shows a secret one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """The replicated state: commands apply atomically, at most once, and deterministically."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Parsing of HOST[:PORT] addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.core.errors import InvalidArgument

@@ -1,7 +1,5 @@
 """Parsing of durations and sizes."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.core.text.quantities import duration_ns, size_bytes

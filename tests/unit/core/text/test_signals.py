@@ -1,7 +1,5 @@
 """Parsing of signals in `--stop-signal`, stack files and images."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """`Cancellable.end` raises its error in the block; ordinary cancellation is unaffected."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

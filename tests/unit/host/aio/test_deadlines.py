@@ -1,7 +1,5 @@
 """`Deadlines` expires many keys with one timer; `StepBatch` groups the calls of one loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.timeouts import TIMEOUT_S

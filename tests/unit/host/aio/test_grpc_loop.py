@@ -1,7 +1,5 @@
 """Unread wake-up bytes do not block gRPC's poller thread."""
 
-from __future__ import annotations
-
 import array
 import asyncio
 import fcntl

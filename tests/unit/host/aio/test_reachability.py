@@ -1,7 +1,5 @@
 """Probing yields every address and does not wait for unresponsive hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

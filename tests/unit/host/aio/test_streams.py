@@ -1,7 +1,5 @@
 """A caller receives the server's status even if it was writing when the call ended."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """State directories record the release that used them, and systemd is notified of readiness."""
 
-from __future__ import annotations
-
 import json
 import socket
 from importlib.metadata import version

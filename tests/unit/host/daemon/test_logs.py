@@ -1,7 +1,5 @@
 """Untrusted text cannot forge log lines or control a terminal, and impatient callers log no errors."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

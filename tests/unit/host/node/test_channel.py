@@ -1,7 +1,5 @@
 """Nodes and clients detect a manager that stops responding."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Joining as a worker or manager: the token is sent only to a manager of the token's swarm."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """The identity files of workers and managers survive any crash and are used only if consistent."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Both daemons renew their certificate in time, follow root rotations, and report to the managers."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

@@ -1,7 +1,5 @@
 """A registry is reached at any of its addresses that answers. All of them are on loopback."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 All servers are on loopback. Only the mock proxy knows the registry by the name `registry.test`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

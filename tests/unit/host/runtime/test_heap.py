@@ -1,7 +1,5 @@
 """Memory that a daemon's threads have freed is returned to the kernel."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

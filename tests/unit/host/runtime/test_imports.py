@@ -1,7 +1,5 @@
 """Common commands import only what they need."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Install commands for the os-release files of the supported systems."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.host.system.distribution import Distribution

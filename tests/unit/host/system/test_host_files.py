@@ -1,7 +1,5 @@
 """Atomic file replacement, and its result after a power loss."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

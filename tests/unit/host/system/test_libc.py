@@ -1,7 +1,5 @@
 """The C library calls that replace functions missing from some Python builds."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Detection and validation of the advertised address."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.fake_addresses import FakeAddresses
 

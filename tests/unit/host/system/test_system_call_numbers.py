@@ -1,7 +1,5 @@
 """Hard-coded system call numbers match libseccomp's on each architecture."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import struct

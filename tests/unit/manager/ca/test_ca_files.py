@@ -1,7 +1,5 @@
 """The files that `swarm init`, `join` and `leave` delete from a state directory, and those they keep."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import UTC, datetime
 from pathlib import Path

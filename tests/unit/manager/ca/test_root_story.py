@@ -1,7 +1,5 @@
 """Root rotations interleaved with random node events: any two nodes trust each other at every step."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Managers' addresses from the replicated state and from `swarm reconnect`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The cluster version: when it rises, what it enables, and what it does to a manager's directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tomllib

@@ -1,7 +1,5 @@
 """A manager reports the worker on its host, which then counts as a manager in constraints."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

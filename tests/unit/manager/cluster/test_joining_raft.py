@@ -1,7 +1,5 @@
 """A new manager asks the existing ones to add it to Raft, and real daemons refuse those that may not."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc.aio

@@ -1,8 +1,6 @@
 """Autolock: a manager's files open with exactly one unlock key, or none, even after a kill
 during a change."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

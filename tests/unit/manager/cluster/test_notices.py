@@ -1,7 +1,5 @@
 """The leader records Raft's notices about managers as audit events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """State directories and backups that released versions wrote (tests/released_state) open and migrate."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The role manager reconciles desired roles with Raft's membership."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Root rotation finishes only when every node has a certificate from the new root."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A manager replaces its data key when a secret leaves the state, at most once a minute."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

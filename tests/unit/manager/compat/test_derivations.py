@@ -1,7 +1,5 @@
 """The key derivation of each epoch: when a scope starts to use pair secrets, and that it never goes back."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit import local_raft as local
 

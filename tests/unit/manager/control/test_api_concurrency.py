@@ -1,7 +1,5 @@
 """Concurrent calls on different objects do not conflict."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.unit import control_api as api

@@ -1,7 +1,5 @@
 """Config RPCs on a store without Raft."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

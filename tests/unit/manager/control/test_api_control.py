@@ -1,7 +1,5 @@
 """The control API's basic RPCs on a store without Raft."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import replace

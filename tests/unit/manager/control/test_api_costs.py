@@ -1,7 +1,5 @@
 """A call about one service or network does not scan all tasks of the swarm."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm

@@ -1,7 +1,5 @@
 """Encryption RPCs: which nodes are queried, and how their responses are combined."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

@@ -1,7 +1,5 @@
 """Control API errors name the object, give a hint, and change no state."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from tests.unit.control_api import (

@@ -1,7 +1,5 @@
 """Event RPCs: retained events, following, and resuming after a disconnect."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """`ExecTask`, `ExecSession` and `swarmnet exec`: task lookup, options and output."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Collection, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Health and connectivity RPCs: which workers are queried, and what the leader adds."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """The name of a host that runs both daemons, in the gRPC API and the Docker API."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Concurrent joins, and rotation of more key scopes than fit in one Raft command."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

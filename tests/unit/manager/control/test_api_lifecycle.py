@@ -1,7 +1,5 @@
 """Starting and stopping the leader's control loops, and validation of a new cluster's options."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`ServiceLogs` gathers lines from the nodes, in order and without duplicates."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Validation of mounts: the managers reject unsupported and unsafe options."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.control_api import FakeManagers, create_service, make_api, make_swarm
 

@@ -1,7 +1,5 @@
 """Paging and size limits of responses that grow with the swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Published ports, the routing mesh and network aliases."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm

@@ -1,7 +1,5 @@
 """A request id repeats only the same call, and does not choose the id of a service."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from typing import Any

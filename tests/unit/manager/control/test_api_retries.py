@@ -1,7 +1,5 @@
 """A repeated call has its own result whatever became of its object, and stale or inexact calls miss."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.local_raft import edit

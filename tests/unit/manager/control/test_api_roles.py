@@ -1,7 +1,5 @@
 """Role changes: promotion and demotion requests, certificate issuance, and outdated certificates."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Rollbacks: their objects are protected during an update, and checked before any task changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, MutableSequence, Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Secret RPCs. Secret data is stored but never returned."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 

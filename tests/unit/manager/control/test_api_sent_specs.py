@@ -1,7 +1,5 @@
 """Specs are returned as the client sent them, next to the spec with defaults."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, WatchContext, make_api, make_swarm

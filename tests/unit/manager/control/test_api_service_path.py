@@ -1,7 +1,5 @@
 """The hops that TestService asks each node to test."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

@@ -1,7 +1,5 @@
 """Templates are rejected by the control API if invalid, and otherwise expanded for each task."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local

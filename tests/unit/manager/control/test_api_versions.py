@@ -1,7 +1,5 @@
 """Optimistic concurrency (an update with a stale version changes nothing), and GetTask."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Listing, revocation and renewal of clients, and audit events for privileged calls."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The managers record one digest for all tasks of a service."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

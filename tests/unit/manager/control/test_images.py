@@ -1,7 +1,5 @@
 """Image RPCs: listing, loading, and protection of images in use."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

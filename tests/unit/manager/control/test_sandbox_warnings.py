@@ -1,7 +1,5 @@
 """Creating a service warns of the options that its tasks' sandbox defeats."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit.control_api import create_service
 from tests.unit.manager.control.test_image_digests import Swarm

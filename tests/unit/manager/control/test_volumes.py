@@ -1,7 +1,5 @@
 """Volume RPCs: listing, and protection of volumes in use."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

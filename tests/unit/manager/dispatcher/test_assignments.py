@@ -1,7 +1,5 @@
 """The assignment cache: after any changes, it equals one that is built from scratch."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Attachments on the managers, stored as tasks before cluster version 0.3 and as endpoints from then on."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress

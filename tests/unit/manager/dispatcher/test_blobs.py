@@ -1,8 +1,6 @@
 """Delivery of secrets and configs: encrypted, once per session, and only to the nodes that run
 their tasks."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 
 import pytest

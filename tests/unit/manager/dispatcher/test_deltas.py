@@ -1,7 +1,5 @@
 """What a worker receives as services change: deltas, leaving services, and its tasks' current rules."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Dispatcher sessions: what a worker is sent, which of its reports are accepted, and how a session ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Keys in dispatcher sessions: which node gets which, how they are encrypted, and which reports count."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Failure detection: silent workers are marked down in time, and none for a delay that is not its fault."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Worker registration: single workers, reconnect storms, and two hosts with one identity."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Exec sessions over real gRPC streams, and what happens to one stream when the other ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Collection
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Workers' hints about their own tasks, which last as long as the task and the session."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import assigned, running

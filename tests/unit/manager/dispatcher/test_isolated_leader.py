@@ -1,7 +1,5 @@
 """A leader that has lost its own network marks no worker down, and still detects workers that fail."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

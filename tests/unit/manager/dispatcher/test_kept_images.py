@@ -1,7 +1,5 @@
 """Workers learn which images the services and their rollbacks need."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit import local_raft as local
 from tests.unit.control_api import make_swarm

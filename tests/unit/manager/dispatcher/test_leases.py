@@ -1,7 +1,5 @@
 """Leases on the managers: outages, fixed addresses, retention and names."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from ipaddress import ip_address

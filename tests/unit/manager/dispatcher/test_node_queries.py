@@ -1,7 +1,5 @@
 """Queries to many workers: all are asked, a few per event loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from unittest.mock import Mock

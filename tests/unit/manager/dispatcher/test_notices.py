@@ -1,7 +1,5 @@
 """Workers' notices: attributed to their sender, bounded, and kept apart from other events."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """Workers' public keys: reported by each worker, and forwarded to its peers on shared networks."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

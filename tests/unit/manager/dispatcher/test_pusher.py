@@ -1,7 +1,5 @@
 """The order in which assignments are sent: in rounds, except that small task changes go first."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Detection of workers whose host was restored from a snapshot, and the rekeying that follows."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

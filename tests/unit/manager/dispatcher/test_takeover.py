@@ -1,7 +1,5 @@
 """A copy of a running worker's certificate gets no secrets; the worker itself can always reconnect."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Running control loops: wake-ups by changes and by time, recovery from errors, and all loops together."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

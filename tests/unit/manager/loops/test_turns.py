@@ -1,7 +1,5 @@
 """Blocking work leaves event loop iterations free for gRPC to accept calls."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The work queue: ids that changed, ids that are due, and all ids when changes were missed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """A leader with a plain network on two workers, for the tests of its steps."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tests.unit import local_raft as local

@@ -1,7 +1,5 @@
 """Key reports of many workers: a few per event loop iteration, and only the latest of each node."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

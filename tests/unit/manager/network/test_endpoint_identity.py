@@ -1,7 +1,5 @@
 """The names that managers give to endpoints, and the order in which they reuse addresses."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

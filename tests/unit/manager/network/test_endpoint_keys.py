@@ -1,7 +1,5 @@
 """Replacement of the endpoint signing key: it is announced, then used, and all endpoints are signed again."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from typing import cast
 

@@ -1,7 +1,5 @@
 """The leader publishes the pair keys that holders report, and no others."""
 
-from __future__ import annotations
-
 import os
 
 from tests.unit import local_raft as local

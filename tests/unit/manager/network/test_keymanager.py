@@ -1,7 +1,5 @@
 """The key manager: which nodes it waits for, which secrets it keeps, and which keys it replaces."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A network's MTU follows the narrowest path among its nodes, and its subnet avoids their routes."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local

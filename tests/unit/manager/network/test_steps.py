@@ -1,7 +1,5 @@
 """The leader encrypts a running network, and changes its MTU, only as fast as all its nodes follow."""
 
-from __future__ import annotations
-
 import pytest
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT

@@ -1,7 +1,5 @@
 """Stored endpoints with an owner that the managers know nothing about."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from ipaddress import ip_address
 

@@ -1,7 +1,5 @@
 """Tests of subnet validation and of the allocation of subnets, indexes and addresses."""
 
-from __future__ import annotations
-
 from ipaddress import ip_interface, ip_network
 
 import pytest

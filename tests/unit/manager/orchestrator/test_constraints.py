@@ -1,7 +1,5 @@
 """Tests that constraints, preferences and platforms select the nodes that they select in docker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

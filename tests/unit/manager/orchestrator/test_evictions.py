@@ -1,7 +1,5 @@
 """How tasks leave a node that is drained, shuts down or lacks a key, and which nodes get new tasks last."""
 
-from __future__ import annotations
-
 import pytest
 from tests.sim.slot_world import RUNNING, VOLUME, World
 from tests.unit import local_raft as local

@@ -1,7 +1,5 @@
 """Tests of replicated and global jobs."""
 
-from __future__ import annotations
-
 import pytest
 from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local

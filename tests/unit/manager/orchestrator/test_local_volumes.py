@@ -1,7 +1,5 @@
 """A slot follows its local volumes, and a stateful one waits for them."""
 
-from __future__ import annotations
-
 import pytest
 from tests.sim.slot_world import VOLUME, World
 from tests.unit import local_raft as local

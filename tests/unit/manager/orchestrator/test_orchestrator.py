@@ -1,7 +1,5 @@
 """Tests of the orchestrator and the reaper."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

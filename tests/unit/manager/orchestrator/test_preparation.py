@@ -1,7 +1,5 @@
 """A stop-first task serves until its successor has a node and its image, and the two never run together."""
 
-from __future__ import annotations
-
 import pytest
 from tests.sim.slot_world import RUNNING, VOLUME, World
 from tests.support.permissive import trusting_orchestrator

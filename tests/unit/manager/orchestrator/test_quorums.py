@@ -1,7 +1,5 @@
 """Drains and updates keep a stateful service's quorum, and a drain stops stateful tasks last."""
 
-from __future__ import annotations
-
 import pytest
 from tests.sim.slot_world import RUNNING, VOLUME, World
 from tests.unit import local_raft as local

@@ -1,7 +1,5 @@
 """Tests of the scheduler's spreading, endpoint signing, filters and explanations."""
 
-from __future__ import annotations
-
 from collections import Counter
 from ipaddress import ip_address
 from typing import Any

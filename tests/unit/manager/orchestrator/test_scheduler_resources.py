@@ -1,7 +1,5 @@
 """Tests of reservations, per-node replica limits and placement preferences."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """What happens to the tasks of a node that falls silent or reboots."""
 
-from __future__ import annotations
-
 import pytest
 from tests.sim.slot_world import RUNNING, VOLUME, World
 from tests.unit import local_raft as local

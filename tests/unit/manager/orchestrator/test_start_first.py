@@ -1,7 +1,5 @@
 """Tests of start-first updates whose new tasks fit only where the old ones run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that unschedulable tasks are cheap, do not delay other tasks, and report a reason."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of rolling updates, with simulated workers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Managers whose addresses change find each other through the state, their peers, or an operator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Messages and entries round-trip unchanged; malformed or pickled data is rejected."""
 
-from __future__ import annotations
-
 import hashlib
 import pickle
 from pathlib import Path

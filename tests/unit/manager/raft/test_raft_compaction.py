@@ -1,7 +1,5 @@
 """Snapshots are taken and installed atomically, and a failure never makes Raft hang."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A manager started on a copy of its Raft directory does not break the promises made since the copy."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """A damaged, incomplete or foreign journal is rejected with its file name and offset."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

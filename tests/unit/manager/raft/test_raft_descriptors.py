@@ -1,7 +1,5 @@
 """Raft's file descriptors. Without free ones, its writes either succeed or fail without changing anything."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

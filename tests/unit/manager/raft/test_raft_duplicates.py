@@ -1,7 +1,5 @@
 """Tracking of hosts that duplicate a manager's identity."""
 
-from __future__ import annotations
-
 from swarmnet.manager.raft.transport.wire import DuplicateTracker
 
 

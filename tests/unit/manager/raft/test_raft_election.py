@@ -1,7 +1,5 @@
 """Elections: the timer on its own, and pre-votes and votes between managers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

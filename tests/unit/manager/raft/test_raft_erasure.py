@@ -1,7 +1,5 @@
 """Data deleted from the state cannot be read from any manager's files with the remaining keys."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from contextlib import suppress

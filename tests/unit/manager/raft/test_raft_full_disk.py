@@ -1,7 +1,5 @@
 """A full disk blocks only new entries and loses nothing; writes resume when space is freed."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from pathlib import Path

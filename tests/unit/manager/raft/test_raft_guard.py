@@ -1,7 +1,5 @@
 """The guard prevents the cases in which pysyncobj lost acknowledged writes or got stuck."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Leadership transfer under continuous writes, and Raft's status."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

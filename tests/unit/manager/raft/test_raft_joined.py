@@ -1,7 +1,5 @@
 """A manager that rejoins with an empty disk does not vote for candidates that rely on its old promises."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

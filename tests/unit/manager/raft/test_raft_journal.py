@@ -1,7 +1,5 @@
 """A reopened journal matches its last sync, starts at the snapshot's end, and needs its own key."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

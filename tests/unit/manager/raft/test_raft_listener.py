@@ -1,7 +1,5 @@
 """Idle connections to the Raft port do not lock out managers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import islice

@@ -1,7 +1,5 @@
 """A manager follows a leader that its own log does not list; otherwise it would never catch up."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.unit.raft_replay import Net

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from swarmnet.manager.raft.reads import Reads
 
 PEERS = ("b", "c")

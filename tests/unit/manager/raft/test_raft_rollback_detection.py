@@ -1,7 +1,5 @@
 """Managers detect a peer that was restored from a VM snapshot, and no acknowledged entry is lost."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

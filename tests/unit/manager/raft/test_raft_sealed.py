@@ -1,7 +1,5 @@
 """A manager's files reveal nothing without its key."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Journal segments are created and deleted correctly, and can be reopened after a crash at any point."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The snapshot file is encrypted in pieces and read as a whole."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """An engine step does the minimum of work, and acknowledges nothing before it is durable."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """The Raft transport: admission of peers, replacement of connections, and malformed messages."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

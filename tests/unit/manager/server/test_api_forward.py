@@ -1,7 +1,5 @@
 """A follower forwards calls to the leader, tested with two real servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Admission on the manager's listeners, over real TLS and a real unix socket."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import stat

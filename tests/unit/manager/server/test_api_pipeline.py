@@ -1,7 +1,5 @@
 """Pipelined calls are served, limited and refused exactly as unary calls are."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager

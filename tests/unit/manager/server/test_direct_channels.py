@@ -1,7 +1,5 @@
 """Web proxy environment variables do not affect connections within a swarm."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator

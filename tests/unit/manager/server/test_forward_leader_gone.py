@@ -1,7 +1,5 @@
 """Forwarded calls fail promptly when the leader disappears silently and another one is elected."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

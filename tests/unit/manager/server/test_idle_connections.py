@@ -1,7 +1,5 @@
 """Unauthenticated clients that connect to a manager's ports and send nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 from collections.abc import Callable

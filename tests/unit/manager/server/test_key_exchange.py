@@ -1,7 +1,5 @@
 """The key exchange that the managers' TLS ports negotiate, as seen on the wire."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

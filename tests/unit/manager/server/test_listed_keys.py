@@ -1,7 +1,5 @@
 """A certificate is accepted because the replicated state lists its key."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Channels to the leader stay open for their calls in progress, also across certificate renewals."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Quotas limit the open calls of one worker or read-only client, without delaying other callers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

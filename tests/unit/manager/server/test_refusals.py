@@ -1,7 +1,5 @@
 """Refused calls become audit events: aggregated, bounded and recorded once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 

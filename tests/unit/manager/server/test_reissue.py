@@ -1,7 +1,5 @@
 """A worker's expired certificate is reissued only to the holder of its listed key."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

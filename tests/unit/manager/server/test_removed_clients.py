@@ -1,7 +1,5 @@
 """A client's streams end when the client is removed, on the leader and through a follower."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """During a root rotation, every TLS library in use accepts certificates from both the old and new root."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from datetime import UTC, datetime

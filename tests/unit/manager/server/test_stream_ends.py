@@ -1,7 +1,5 @@
 """An aborted stream also ends for its caller, whatever was being sent at that moment."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

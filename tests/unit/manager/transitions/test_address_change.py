@@ -1,7 +1,5 @@
 """A manager chooses its address when it joins, and follows a lasting change of its host's address."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

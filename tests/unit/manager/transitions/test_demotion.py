@@ -1,7 +1,5 @@
 """A manager reports the state "demoted" only once its disk reflects that, since it may be killed next."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

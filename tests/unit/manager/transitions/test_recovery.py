@@ -1,7 +1,5 @@
 """Disaster recovery: a manager atomically becomes the only one, with keys that no node has used."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A backup that decrypts to an unusable state is refused before anything is written."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

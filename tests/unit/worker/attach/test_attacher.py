@@ -1,7 +1,5 @@
 """Leases on a worker, with real namespaces but fake managers and a fake data path."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """What a foreign sandbox gets when the managers withdraw its network or its lease."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.api.v1.types_pb2 import Network

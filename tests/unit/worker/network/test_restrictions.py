@@ -4,8 +4,6 @@ The control API, the control loops, the assignment and the network reconciler ar
 tests/e2e/test_restrictions.py sends packets.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

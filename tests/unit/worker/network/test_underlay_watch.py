@@ -1,7 +1,5 @@
 """A worker fits its networks to its paths, and reports the MTUs and subnets that do not fit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Incremental backends and forwarding entries, and the preference for local endpoints."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from ipaddress import ip_address
 from random import Random

@@ -1,7 +1,5 @@
 """From assignments to compiled rules and backends, as services come, change and go."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from ipaddress import ip_address

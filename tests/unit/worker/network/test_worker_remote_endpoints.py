@@ -1,7 +1,5 @@
 """Retention and expiry of other nodes' endpoints."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from ipaddress import ip_address
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the worker's side of attachments: output, exit status and detaching."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, nullcontext

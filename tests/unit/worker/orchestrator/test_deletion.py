@@ -1,7 +1,5 @@
 """Tests that a failed load keeps the stored images, and that no deletion reaches into a mount point."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """The condition "cannot run tasks" and the disk warning follow the host's probes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Rotated segments stay on the disk only while a follower needs them."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

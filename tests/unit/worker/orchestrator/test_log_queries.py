@@ -1,7 +1,5 @@
 """A request for process tasks' logs reads what it must, and ends."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A worker gets a successor's image ready before the task is assigned, with either executor."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

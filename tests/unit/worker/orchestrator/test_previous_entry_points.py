@@ -1,7 +1,5 @@
 """A worker of release 0.2.0 can still start its subprocesses after its files were upgraded."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

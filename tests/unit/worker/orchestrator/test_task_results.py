@@ -1,7 +1,5 @@
 """The result of a task that exited by itself, which both executors share."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.api.v1.types_pb2 import TASK_STATE_COMPLETE, TASK_STATE_FAILED

@@ -1,7 +1,5 @@
 """Tests of the Docker network driver. tests/engine runs it against a real engine."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

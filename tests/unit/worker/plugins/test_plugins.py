@@ -1,7 +1,5 @@
 """The plugins' answers that need no worker, and `network configure`."""
 
-from __future__ import annotations
-
 import io
 import json
 import socket

@@ -1,7 +1,5 @@
 """The possible results of a hop check, for DNS lookups and TCP connections."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The host health report, parsed from procfs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

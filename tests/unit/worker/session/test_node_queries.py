@@ -1,7 +1,5 @@
 """A worker answers every node query, even if its handler fails."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

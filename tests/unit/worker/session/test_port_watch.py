@@ -1,7 +1,5 @@
 """Hints about tasks that do not listen on their published ports."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Role changes on a worker: handing its identity to the local manager daemon, and taking one over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

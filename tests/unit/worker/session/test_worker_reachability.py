@@ -1,7 +1,5 @@
 """Reachability pings on the loopback: which pairs are tested, and their results."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 from collections.abc import Callable

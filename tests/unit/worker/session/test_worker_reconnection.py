@@ -1,7 +1,5 @@
 """`swarm reconnect` accepts only addresses of this swarm's managers."""
 
-from __future__ import annotations
-
 import grpc.aio
 import pytest
 from tests.unit.stand_in_manager import StandIn, running

@@ -1,7 +1,5 @@
 """The worker's stream: reports and heartbeats up, assignments down, another manager when one dies."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

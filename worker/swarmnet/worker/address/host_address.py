@@ -6,8 +6,6 @@ seconds by the address that a new worker would detect. A worker that is tied to 
 the IP version never changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

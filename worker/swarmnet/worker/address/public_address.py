@@ -4,8 +4,6 @@ The leader decides it from the source of the worker's session. A worker that fol
 that its peers still find it after a restart without managers.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """The time limit and error that the attacher shares with its clients, which must start quickly."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.core.errors import InvalidArgument

@@ -3,8 +3,6 @@
 The worker needs its own mount because it may lack the privilege to open a path such as /proc/PID/ns/net.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

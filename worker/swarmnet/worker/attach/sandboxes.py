@@ -1,7 +1,5 @@
 """Pure translation of leases into sandboxes and statuses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """The calls through which an operator sees a store-mode cluster. Only `remove_node` needs the store."""
 
-from __future__ import annotations
-
 import asyncio
 import platform
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The worker's current conditions, collected from the components that observe them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import chain, groupby, islice
 

@@ -1,7 +1,5 @@
 """The worker's Prometheus metrics: tunnels, gossip, tasks, and the manager session or cluster store."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Attachments as releases up to 0.3.0 assigned and recorded them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Recognition of the iptables rules of release 0.1.0, which were not tagged with their rule set's name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from swarmnet.core.network.firewall import iptables

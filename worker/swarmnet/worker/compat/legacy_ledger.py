@@ -6,8 +6,6 @@ Under the scope "", the innermost keys name the scopes with incomplete records. 
 ledger holds the birth time of their directory, and so reveals a copy.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final, NamedTuple

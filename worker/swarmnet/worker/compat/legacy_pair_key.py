@@ -3,8 +3,6 @@
 An upgraded worker moves the key to its run directory, so that the upgrade interrupts no traffic.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES

@@ -1,7 +1,5 @@
 """Probes of the host's network abilities. Each installs the real rules in a temporary namespace."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Pure translation of a network assignment and the known endpoints into the data path's desired state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from swarmnet.api.v1.types_pb2 import Network

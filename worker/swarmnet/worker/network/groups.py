@@ -1,7 +1,5 @@
 """The load balancer backends and DNS records of one network, recomputed only for the groups that change."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from enum import IntEnum, auto

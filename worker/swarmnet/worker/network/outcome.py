@@ -1,7 +1,5 @@
 """The progress and failures of applying a plan of data path changes to the kernel."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Reports of how much of the desired state the kernel has. Key acknowledgements are based on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType

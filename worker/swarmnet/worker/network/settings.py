@@ -1,7 +1,5 @@
 """Kernel state that is restored in place, without recreating the link or namespace that it belongs to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The tasks of a node's assignment."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Finds the process task or volume that uses most of the state directory's disk."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Only the probes decide, never a task's failure, so a broken image or spec cannot mark the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

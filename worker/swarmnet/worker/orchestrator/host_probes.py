@@ -1,7 +1,5 @@
 """Blocking probes of what every task's start needs. No image or spec has a part in them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A program that takes the steps which every process task's start needs, whatever its image and spec."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -3,8 +3,6 @@
 `step` returns the state after an event, and `work_for` the work that must be under way in a state.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, auto

@@ -5,8 +5,6 @@ bounds (shim/tasklog.py), and the worker deletes them once every follower has pa
 stops asking loses its hold. The task never waits for one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress

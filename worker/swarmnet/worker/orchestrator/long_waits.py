@@ -1,7 +1,5 @@
 """Status messages that explain a slow step in a task's start or stop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ The managers order the tasks that they know to be on a node. They cannot wait fo
 deleted, or for one of a service that was removed and created again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass

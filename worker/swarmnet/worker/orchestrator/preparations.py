@@ -4,8 +4,6 @@ Nothing of it is stored: a restarted worker gets the open requests again. The ma
 those to keep, so it is not pruned before the task starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Deletion of directory trees that never reaches into a file system that someone has mounted there."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Deduplication of concurrent work, such as pulling an image that several tasks need."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from dataclasses import dataclass

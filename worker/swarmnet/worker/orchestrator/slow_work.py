@@ -1,7 +1,5 @@
 """Waiting for work of unknown length, such as a deletion, for as long as its disk or engine responds."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

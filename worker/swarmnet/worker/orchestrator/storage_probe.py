@@ -1,7 +1,5 @@
 """Looks at what is behind a task's mounts on this host. core/orchestrator/storage.py judges the findings."""
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -1,7 +1,5 @@
 """The owners of endpoints on a host with a cluster store: `swarmnet run` commands and connected processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -3,8 +3,6 @@
 If the worker dies, its tasks keep running and the next worker process adopts them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The worker's report of its storage. Its file stays when the node leaves a swarm, as the volumes do."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable

@@ -1,7 +1,5 @@
 """swarmnet-cni: a plugin for versions 1.0 and 1.1 of the Container Network Interface specification."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

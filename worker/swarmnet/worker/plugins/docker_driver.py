@@ -5,8 +5,6 @@ The engine calls it over HTTP, on a Unix socket named after the driver
 which a starting engine serves only after it has restarted its containers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Mapping, Sequence

@@ -10,8 +10,6 @@ container runs. Until then the lease has no names, so a container that gets anot
 address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Sequence

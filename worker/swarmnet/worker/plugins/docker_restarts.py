@@ -4,8 +4,6 @@ The engine abandons a restart policy after one failure to set up the container's
 itself or by an operator's command, so the worker keeps trying.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

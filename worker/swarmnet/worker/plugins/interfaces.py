@@ -3,8 +3,6 @@
 Each function enters a network namespace, so the worker calls it on a thread. None needs a running worker.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """swarmnet-netavark: a network driver for Podman, by version 1.0.0 of netavark's plugin API."""
 
-from __future__ import annotations
-
 import json
 import sys
 from functools import partial

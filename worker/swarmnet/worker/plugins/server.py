@@ -1,7 +1,5 @@
 """The worker's root-only socket for the CNI and netavark plugins. client.py describes the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The addresses of this worker's managers, saved on disk for restarts. They are not secret."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Collection, Iterable, Mapping

@@ -4,8 +4,6 @@ Each stream to a manager has its own connection, so a program's output cannot de
 a stream is full, the program blocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable

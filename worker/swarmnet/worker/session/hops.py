@@ -1,7 +1,5 @@
 """Connectivity checks of each hop to a service, run from a task's network namespace or the host's."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from functools import partial

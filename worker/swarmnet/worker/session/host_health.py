@@ -1,7 +1,5 @@
 """The health report of this host: clock, disk, CPU and memory use, and gossip members."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable

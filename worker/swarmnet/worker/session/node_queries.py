@@ -3,8 +3,6 @@
 Only exec, volume removal and image management change anything on the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The worker's end of `swarmnet port-forward`: a TCP connection made inside a task's network namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

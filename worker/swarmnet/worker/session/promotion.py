@@ -4,8 +4,6 @@ The managers request the handover after the node's last task has ended. Every st
 stays a worker until the managers accept the new manager and end the worker's session.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 They test everything between two tasks: tunnel, keys, forwarding and neighbour entries, and the MTU.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Validation of the manager addresses that an operator supplies after all managers have moved."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final

@@ -6,8 +6,6 @@ Each stream has its own sender (`Outgoing`). gRPC keeps pulling messages after a
 and a shared sender would lose the answers and notices meant for the next stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

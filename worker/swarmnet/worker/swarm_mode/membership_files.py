@@ -7,8 +7,6 @@ leftovers. Without either, the certificate was lost, and the other files stay.
 Volumes and images belong to the host, and outlast every membership.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from swarmnet.core.errors import FailedPrecondition

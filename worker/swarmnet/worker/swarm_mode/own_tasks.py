@@ -1,7 +1,5 @@
 """This node's tasks as root on its host sees them, without a manager: their list, logs and exec."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence

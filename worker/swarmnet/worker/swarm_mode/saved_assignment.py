@@ -4,8 +4,6 @@ One file has the Assignment with the networks' keys, and another the tasks' secr
 registry credentials. Each begins with the public boot key, and is written only to a file system in memory.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The cgroup of the helper processes that outlive a worker: tasks' shims and the holder of ESP in UDP."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

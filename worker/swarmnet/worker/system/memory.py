@@ -3,8 +3,6 @@
 host/runtime/memory.py explains the mechanism.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -1,7 +1,5 @@
 """The paths that a starting worker needs before it has imported its configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -4,8 +4,6 @@ After a restore, the kernel would send ESP sequence numbers a second time. The m
 but only when the node next contacts them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ asyncio's default executor has few threads, which the whole worker shares. A few
 unresponsive server would occupy them all, and would keep the process from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

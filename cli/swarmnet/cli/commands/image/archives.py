@@ -1,7 +1,5 @@
 """Chunked reading of an image archive from a file, standard input or an OCI layout directory."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

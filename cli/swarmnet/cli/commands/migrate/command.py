@@ -1,7 +1,5 @@
 """`swarmnet migrate`: import, switch."""
 
-from __future__ import annotations
-
 import click
 
 from swarmnet.cli.connection.session import Session

@@ -1,7 +1,5 @@
 """A client of Docker's swarm. It needs none of the optional packages."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The API calls and the output of `migrate import`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Our swarm, behind the same two calls as Docker's."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -3,8 +3,6 @@
 Docker mounts them from memory, and they leave through `exec`, whose output it neither logs nor stores.
 """
 
-from __future__ import annotations
-
 import signal
 import struct
 import time

@@ -3,8 +3,6 @@
 Each phase reads a swarm, asks `Move` for the next spec, and repeats, so a new run continues a killed one.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

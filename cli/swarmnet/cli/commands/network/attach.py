@@ -1,7 +1,5 @@
 """`swarmnet attach`: connect a running process to a cluster-store network."""
 
-from __future__ import annotations
-
 import click
 
 from swarmnet.api.v1 import local_pb2

@@ -1,7 +1,5 @@
 """Commands for cluster-store networks: list and disconnect containers, and migrate into a swarm."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from typing import Any, Final, TextIO

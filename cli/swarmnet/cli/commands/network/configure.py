@@ -1,7 +1,5 @@
 """`swarmnet network configure`: set up a container runtime on this host to use a network."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The wait for nodes to enforce a policy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -1,7 +1,5 @@
 """`swarmnet connectivity test`: check reachability and MTU between tasks on different nodes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

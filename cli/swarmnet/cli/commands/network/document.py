@@ -1,7 +1,5 @@
 """The JSON document of `network inspect`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

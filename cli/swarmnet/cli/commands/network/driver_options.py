@@ -1,7 +1,5 @@
 """The driver options of `network create` and `update`, where --mtu and --policy stand for --opt keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import click

@@ -1,7 +1,5 @@
 """`swarmnet encryption`: status and verify. Shows the kernels' IPsec state, never keys."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`swarmnet network flows`: the traffic between a network's services, with its policy verdicts."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

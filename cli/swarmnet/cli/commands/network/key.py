@@ -1,7 +1,5 @@
 """`swarmnet key`: ls and rotate. Key material is never shown, and no API returns it."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final

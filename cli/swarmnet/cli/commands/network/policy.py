@@ -1,7 +1,5 @@
 """`swarmnet policy`: ls, check and suggest."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`swarmnet connectivity test --service`: find the hop at which connections to a service fail."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

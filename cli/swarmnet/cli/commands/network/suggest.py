@@ -1,7 +1,5 @@
 """`swarmnet policy suggest`: the rules that recorded flows lack."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping
 from itertools import groupby

@@ -4,8 +4,6 @@ As in docker, the case of a field's name does not matter, and null stands for a 
 ValueError, and name a line or a field but never a value.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from collections.abc import Iterator, Mapping

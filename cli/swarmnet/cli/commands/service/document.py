@@ -1,7 +1,5 @@
 """Output of `service inspect`: docker's JSON document and its --pretty form."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

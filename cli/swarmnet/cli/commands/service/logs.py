@@ -1,7 +1,5 @@
 """`swarmnet service logs`: the output of a service's tasks, prefixed with task and node."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

@@ -1,7 +1,5 @@
 """Parser for `--mount`. As in docker, the value is CSV, so a field with commas must be quoted."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -4,8 +4,6 @@ A `Setting` has one value and the same flag in both commands. A `Collection` is 
 A=1`, `update --env-add A=1 --env-rm B`.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import shlex

@@ -1,7 +1,5 @@
 """Parsing of --publish, --publish-add and --publish-rm, for single ports and ranges."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 See https://docs.docker.com/reference/cli/docker/login/.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

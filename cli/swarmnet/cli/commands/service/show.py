@@ -1,7 +1,5 @@
 """`swarmnet service`: ls, ps and inspect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import click

@@ -1,7 +1,5 @@
 """Table columns, filters and rows for services and tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final

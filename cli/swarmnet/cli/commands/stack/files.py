@@ -1,7 +1,5 @@
 """Loading of Compose files, and of the files that they name, from disk or standard input."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -4,8 +4,6 @@ Values are built from libyaml's events. PyYAML's own loaders recurse without a l
 they can be counted, and read `on` and `22:22` by YAML 1.1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ The passphrase never leaves the client. The manager gets only a key derived for 
 the backup before sending it.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """`swarmnet swarm`: init, join, reconnect, leave, update, unlock, ca, credentials, backup, restore."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`--with-worker`: joining this host's worker to the swarm of this host's manager."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from contextlib import closing, suppress

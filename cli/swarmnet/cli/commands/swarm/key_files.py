@@ -1,7 +1,5 @@
 """Reading of join tokens, unlock keys and recovery keys, however they were copied and saved."""
 
-from __future__ import annotations
-
 import re
 from typing import BinaryIO, Final
 

@@ -1,7 +1,5 @@
 """`swarmnet swarm unlock` and `unlock-key`: manager autolock."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`swarmnet systemd-units`: write the systemd files for an installation from a wheel."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

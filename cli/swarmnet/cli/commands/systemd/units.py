@@ -1,7 +1,5 @@
 """The Debian package's systemd files, adapted to another Python environment."""
 
-from __future__ import annotations
-
 import re
 import stat
 import sys

@@ -1,7 +1,5 @@
 """Demo steps in which outsiders try to join the swarm and inject packets."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """`swarmnet demo`: a guided demonstration in a lab."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import cast

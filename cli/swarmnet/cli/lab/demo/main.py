@@ -3,8 +3,6 @@
 python -m swarmnet.cli.lab.demo.main
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ After a late wake-up it sends the overdue pings, but only a few: a burst after a
 and count as loss. A slow machine therefore sends fewer pings.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -1,7 +1,5 @@
 """Terminal output of the demo: numbered steps, commands and results."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """The context shared by the demo's steps: the lab, the screen, measurements and command helpers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

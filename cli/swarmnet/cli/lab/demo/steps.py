@@ -1,7 +1,5 @@
 """The demo's steps, from six bare hosts to a service on an encrypted network."""
 
-from __future__ import annotations
-
 import errno
 import re
 import time

@@ -4,8 +4,6 @@ Daemons give up on a call after a few seconds, and managers that miss heartbeats
 machine both happen without a fault. A stall can also outlast the captures of `encryption verify`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

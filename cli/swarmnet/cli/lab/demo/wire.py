@@ -8,8 +8,6 @@ Packets on the underlay are classified as:
 The workers' path probes on an unencrypted network carry no task's data, and do not count as plaintext.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The checks of a stack that need no manager, shared by `stack config` and `stack deploy`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final

@@ -1,7 +1,5 @@
 """The environment in which stack files are read, and the limits on their size and expansion."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final

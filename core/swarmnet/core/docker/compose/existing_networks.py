@@ -1,7 +1,5 @@
 """Comparison of a stack file's networks with those that exist already, most of whose settings are fixed."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from typing import Final

@@ -4,8 +4,6 @@ Maps are merged key by key, lists are appended, and other values are replaced un
 Where docker would lose an entry or a protection, or fail, the Compose specification applies instead.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Unquoted YAML numbers, as docker's Go client reads and prints them."""
 
-from __future__ import annotations
-
 import math
 import re
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """A service's `security_opt`. Docker ignores it in stacks; swarmnet honours `no-new-privileges`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parsers for the values that a stack file can abbreviate to one string: commands, ports and mounts."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from typing import Any, Final

@@ -4,8 +4,6 @@ Matching the docker CLI, down to the order of lists, lets either tool update a s
 without replacing its tasks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

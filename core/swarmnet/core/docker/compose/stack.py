@@ -1,7 +1,5 @@
 """A stack: the checked and merged contents of its files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final

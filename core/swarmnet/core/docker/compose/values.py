@@ -3,8 +3,6 @@
 Each returns one canonical form, or raises InvalidArgument with the path of a bad value.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Which data a service keeps on its hosts, and on which hosts its slots last ran."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """What an import makes of the objects of Docker's swarm, and what it tells the user about each."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@
 Each arrow is one update of the service, in either swarm, so a switch can be killed between any two.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Sequence

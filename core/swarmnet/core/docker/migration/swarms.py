@@ -1,7 +1,5 @@
 """One view of the nodes, services and tasks of either swarm, so that one switch serves both directions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

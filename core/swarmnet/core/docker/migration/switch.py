@@ -1,7 +1,5 @@
 """The decisions of a switch, which moves services from one swarm to the other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -3,8 +3,6 @@
 As in docker, a subnet's gateway is reserved. It is the first address unless another one is requested.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The selection of a host's routes that a worker reports, and that automatic subnets avoid."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from heapq import nsmallest

@@ -1,7 +1,5 @@
 """Subnet options: the gateway, the address range for tasks, and reserved (auxiliary) addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """Validation of requests for overlay networks, and the VNI and port that follow from a network's index."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """An index of the subnets, underlay addresses and indices in use, so that allocation scans no table."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterable

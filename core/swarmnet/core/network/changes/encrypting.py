@@ -1,7 +1,5 @@
 """How far a network is encrypted, and what to tell operators meanwhile. steps.py moves it forward."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from enum import IntEnum

@@ -25,8 +25,6 @@ the rotation's deadline.
 tests/sim/encrypting.pml is a model of this module.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace

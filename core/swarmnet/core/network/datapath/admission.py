@@ -11,8 +11,6 @@ and its sandboxes are connected again when the cause has ended. A network that h
 plain instead, and reports an obstacle to the switch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final

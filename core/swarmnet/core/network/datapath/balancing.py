@@ -8,8 +8,6 @@ that replies return through it, unless the port keeps the client's address (retu
 connection that starts on the ingress network, because containers could use it to reach each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

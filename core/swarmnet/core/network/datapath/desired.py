@@ -4,8 +4,6 @@ The network reconciler builds one `Desired` from its assignment, its key epochs 
 gossip. plan.py compares it with the kernel's state. Addresses are in their usual text form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum

@@ -13,8 +13,6 @@ address in the open range, the last eighth of the subnet, which the firewall exe
 change as tasks come and go. Attached containers can change their networks, and are exempted by address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, lru_cache

@@ -7,8 +7,6 @@ The rule set that filters egress traffic also sets the mark. If it is flushed, n
 or reply reaches a sandbox. VXLAN can do harm without a reply, so it has its own check.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Protocol numbers, and offsets of header fields in an Ethernet frame, for the packet filters."""
 
-from __future__ import annotations
-
 from typing import Final
 
 ARP, IPV4, IPV6 = 0x0806, 0x0800, 0x86DD

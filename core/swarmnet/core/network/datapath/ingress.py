@@ -8,8 +8,6 @@ The receiving node enforces this, whichever release the sender runs. The filters
 any firewall.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from functools import lru_cache
 from typing import Final

@@ -4,8 +4,6 @@ The kernel keeps the neighbours of all network namespaces in one table, far smal
 dual-stack network each IPv6 address ends in an IPv4 address, so only that part of the subnet is on-link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache

@@ -8,8 +8,6 @@ A network that is encrypted while it runs gets a second VXLAN device, `vx1`, and
 name stays, because Linux 6.1 cannot rename a device that is up.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace

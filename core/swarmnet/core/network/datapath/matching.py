@@ -1,7 +1,5 @@
 """Classic BPF fragments shared by the egress gate and the filters of the ingress network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

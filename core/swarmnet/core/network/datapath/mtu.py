@@ -9,8 +9,6 @@ An endpoint's MTU is chosen so that no tunnel packet is fragmented:
 On an IPv6 underlay the IP header has 40 bytes. ESP in UDP (RFC 3948) adds 8 bytes before ESP.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final

@@ -13,8 +13,6 @@ A fallback SA that is no longer wanted stays as long as its native SA. So it kee
 replay window for the next switch, and still decrypts for a peer that switches back later than this node.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace

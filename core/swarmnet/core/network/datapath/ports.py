@@ -1,7 +1,5 @@
 """Host ports: those that the swarm reserves for itself, and the addresses on which others are published."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Summaries for operators of the steps that repaired kernel state which another program changed."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping
 from typing import Final

@@ -9,8 +9,6 @@ identifies. A MAC ends in its IPv4 address, so the path needs no state for each 
               `SEND_TO_MARK` completes the gateway's MAC with the mark
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The packets to UDP port 4500 that are a worker's own, on a host where another program may have the port."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from swarmnet.core.limits import FALLBACK_SOURCE_PORT, FIRST_LANE_PORT, MAX_LANES

@@ -4,8 +4,6 @@ Endpoints are hashed into buckets by id. The manager sends a digest for each buc
 the buckets that differ, so the answer grows with the differences and not with the network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 from hashlib import blake2s
 from typing import NamedTuple

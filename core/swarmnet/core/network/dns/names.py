@@ -9,8 +9,6 @@ An alias is another name of a group on one network. An alias that several groups
 Unless it has a network's name appended, a name leads over an encrypted network that its owner is also on.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

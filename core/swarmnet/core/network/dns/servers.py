@@ -1,7 +1,5 @@
 """The one decision of whether a DNS server that a sandbox names is on a network or outside."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import IPv6Address, ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """A node's flows by name, accumulated from kernel counters that can expire or start again."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping

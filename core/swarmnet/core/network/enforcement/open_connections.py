@@ -3,8 +3,6 @@
 Packets cannot tell which end is the server: an idle connection sends none, and only a SYN shows it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network

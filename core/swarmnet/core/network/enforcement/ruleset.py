@@ -17,8 +17,6 @@ worker lists such TCP connections, which it finds in the sockets (open_connectio
 ICMP errors and non-initial fragments have no ports. They pass between services that any rule connects.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice

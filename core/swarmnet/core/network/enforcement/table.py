@@ -4,8 +4,6 @@ A MAC has an identity only while the kernel accepts it from its owner alone. So 
 identity is revoked before the forwarding entry or port changes, and the new one is granted afterwards.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final

@@ -4,8 +4,6 @@ The two share default ports, and number their VXLAN networks alike. The daemons,
 `swarm join` all take their advice from here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The wording of node conditions for operators: what is wrong between which hosts, and the fix."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The recognition of NAT as the cause of a blocked path, and the remedy."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress

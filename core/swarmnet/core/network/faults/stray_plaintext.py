@@ -1,7 +1,5 @@
 """Plaintext from a host that missed a network's encryption: when to report it, and how to stop it."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Container, Iterable

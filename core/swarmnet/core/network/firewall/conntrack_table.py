@@ -4,8 +4,6 @@ All network namespaces share one hash table and one limit, but the kernel compar
 with that limit. So the host, its mesh sandbox and each task's sandbox can run out separately.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ They apply to an address for CAPTURE_S after the worker last sent it a renewal, 
 drop. So queries wait for a worker that restarts, and return to the runtime if it stays away.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

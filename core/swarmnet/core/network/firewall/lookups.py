@@ -5,8 +5,6 @@ They take only queries from 127.0.0.1, which clients use unless they bind an add
 others must stay tracked, for NAT to restore the address that was asked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ Protocols without a port match are written as numbers. nft looks most names up i
 may lack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any, Final

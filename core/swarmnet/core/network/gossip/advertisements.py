@@ -7,8 +7,6 @@ advertisement is an ordinary partial version vector, which every release answers
 Source: the lazy push of Leitao, Pereira, Rodrigues, "Epidemic Broadcast Trees" (SRDS 2007).
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from swarmnet.core.network.gossip.limits import MAX_DIRECT_PEERS

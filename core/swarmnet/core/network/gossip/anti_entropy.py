@@ -7,8 +7,6 @@ rejoins   when a peer comes back, immediately compare the two rows that it and t
 floors    ask an owner for its row until the row is as new as this node has known it before
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf
 

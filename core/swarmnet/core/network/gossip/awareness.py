@@ -1,7 +1,5 @@
 """Lifeguard's local health awareness: a node that misses many acks may itself be the slow one."""
 
-from __future__ import annotations
-
 
 class Awareness:
     """This node's health score, from 0 (healthy) to `max_score`.

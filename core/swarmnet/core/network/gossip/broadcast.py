@@ -16,8 +16,6 @@ random members and cover for packet loss and for a malicious worker that withhol
 Source: Imase, Itoh, "Design to Minimize Diameter on Building-Block Network" (IEEE Trans. Computers, 1981).
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from math import ceil, inf, log10
 from typing import NamedTuple

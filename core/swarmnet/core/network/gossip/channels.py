@@ -4,8 +4,6 @@ A channel is one sender in one scope. It is created by the sender's first datagr
 its contents can be derived again. Replay windows cannot, so they outlive a member's removal or restart.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Container
 from typing import Final

@@ -1,7 +1,5 @@
 """Incremental set digests. They detect accidental differences and are not cryptographic."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _MASK: Final = (1 << 64) - 1

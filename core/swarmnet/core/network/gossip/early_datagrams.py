@@ -4,8 +4,6 @@ This is common when many nodes start together. Holding such a datagram briefly i
 delay: it is authenticated like any other once its sender is known.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from swarmnet.core.network.gossip.limits import EARLY_WAIT_S, MAX_EARLY_DATAGRAMS

@@ -3,8 +3,6 @@
 Verifying a new rumor takes 200 us, so a sync's rumors are applied in batches between other work.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from math import inf

@@ -4,8 +4,6 @@ A joining node fetches the member list by syncs, and does not relay what it lear
 start together, each sync about doubles the members that it knows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

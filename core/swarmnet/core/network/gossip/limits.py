@@ -4,8 +4,6 @@ An oversized message is dropped and counted. A full cache or table either refuse
 that can be recreated.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # Messages.

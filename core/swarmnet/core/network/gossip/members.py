@@ -1,7 +1,5 @@
 """The SWIM member list and the rumors that update it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import IntEnum
 from typing import NamedTuple

@@ -5,8 +5,6 @@ schema. The parsers also check what the schema cannot express, such as lengths, 
 Malformed means that the whole message must be dropped.
 """
 
-from __future__ import annotations
-
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator

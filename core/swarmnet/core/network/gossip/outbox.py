@@ -1,7 +1,5 @@
 """The output of the gossip protocol: encrypted datagrams, sync requests and events."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

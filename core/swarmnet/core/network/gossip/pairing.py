@@ -9,8 +9,6 @@ The epochs of the scope "gossip" record which nodes are paired, for all scopes. 
 without pair keys are not. The common form is refused once no live epoch needs it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

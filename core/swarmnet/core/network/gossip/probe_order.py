@@ -6,8 +6,6 @@ id. As long as clocks and member lists roughly agree, each member is therefore p
 each time by another node. Otherwise the choice is random, as in SWIM.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The protocol's source of randomness, which is injected so that a simulation can replay from its seed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol, TypeVar
 

@@ -12,8 +12,6 @@ at another or a restarted receiver because of the binding, and after the sender'
 id.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from enum import Enum

@@ -1,7 +1,5 @@
 """Lifeguard's suspicion timeout, which shrinks as more members confirm the suspicion."""
 
-from __future__ import annotations
-
 from math import log, log10
 
 from swarmnet.core.network.gossip.timing import Timing

@@ -8,8 +8,6 @@ what the listener lacks. The caller sends that in a few datagrams, or in a secon
 nodes with equal state therefore exchange only a few bytes, at any cluster size.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -25,8 +25,6 @@ exact bytes. Together they cover the row from time 0. A full row replaces all ea
 one now and then to keep the list short.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

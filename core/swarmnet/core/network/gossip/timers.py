@@ -4,8 +4,6 @@ A late or stale timer is harmless, because its handler checks the current state.
 a needless wakeup.
 """
 
-from __future__ import annotations
-
 import heapq
 from itertools import count
 from math import inf

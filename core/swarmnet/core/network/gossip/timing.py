@@ -1,7 +1,5 @@
 """The tunable intervals and counts of the gossip protocol, with the reasons for their defaults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Wire encodings of ids and scopes, and validation of received ids and addresses."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import sha256
 from ipaddress import ip_address

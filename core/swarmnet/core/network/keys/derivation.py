@@ -18,8 +18,6 @@ of an SA must agree on its derivation, so the managers fix it when they create t
 no pair key; if it gets one during an epoch, it uses the key only from the next epoch on.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """The wording of a down holder's standing. The CLI reads this without loading the state machine."""
 
-from __future__ import annotations
-
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -5,8 +5,6 @@ unconfirmed, or that a leader before 0.4.0 fenced, holds none; one that was drai
 gossip keys. A worker that is down remains a holder of the keys that it has, but is sent no new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol, TypeVar
 

@@ -7,8 +7,6 @@ Each holder generates its own pair key for each epoch and erases it with the epo
 entry uses its boot key (pair_key.py) in that epoch.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from typing import Final

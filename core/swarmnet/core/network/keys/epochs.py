@@ -4,8 +4,6 @@ A rotation moves every epoch through `next` (received, not yet used to send), `c
 `previous` (still received), and then erases it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum

@@ -11,8 +11,6 @@ memory once the worker erases it, each message is encrypted with a one-time key 
 TLS has already authenticated both sides.
 """
 
-from __future__ import annotations
-
 from typing import Final, TypeVar
 
 from cryptography.exceptions import InvalidTag

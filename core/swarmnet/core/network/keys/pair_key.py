@@ -9,8 +9,6 @@ the managers forward it to the nodes that share a network with it.
 An Ed25519 key is derived from the same private bytes. It signs the worker's gossip data, which others relay.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey

@@ -1,7 +1,5 @@
 """Replay protection: a sliding window over one sender's counters (RFC 4303, appendix A2)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 WINDOW: Final = 1024

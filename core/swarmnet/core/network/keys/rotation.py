@@ -33,8 +33,6 @@ current only when every holder that stayed up and was not skipped can receive it
 every such holder sends with a newer one. tests/sim/rotation.pml is a model of this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ part of the replicated state, so neither a new leader nor a new session refills 
 bucket empty is delayed, never dropped. Operators, removals and the schedule do not use the bucket.
 """
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import WORKER_ROTATION_BURST, WORKER_ROTATION_INTERVAL_S
 from swarmnet.core.store.key_reasons import KeyReason

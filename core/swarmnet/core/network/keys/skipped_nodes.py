@@ -1,7 +1,5 @@
 """The nodes that a key rotation continued without. The CLI reads this without loading the state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from swarmnet.api.v1 import types_pb2 as types

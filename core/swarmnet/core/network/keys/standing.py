@@ -9,8 +9,6 @@ leader knows who is cut off. That list is separate from `Epoch.skipped`, which m
 that returns has the key a moment later, and its tasks should stay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

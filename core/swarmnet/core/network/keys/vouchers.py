@@ -7,8 +7,6 @@
 Vouchers are not stored. The signature is deterministic, so the managers compute it when needed.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

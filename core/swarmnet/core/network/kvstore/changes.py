@@ -7,8 +7,6 @@ A network is removed in two steps, so that no endpoint joins a removed network: 
 then deleted if it has no endpoints. A host that claims an address checks the mark afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final
 

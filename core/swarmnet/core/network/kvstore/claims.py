@@ -4,8 +4,6 @@ A claim is created only if its key is absent, so at most one endpoint holds it. 
 because replicas share theirs.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import NamedTuple, TypeAlias
 

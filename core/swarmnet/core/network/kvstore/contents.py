@@ -3,8 +3,6 @@
 Times are seconds on a monotonic clock that stops while the store is unreachable.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import shared_pb2 as shared

@@ -1,7 +1,5 @@
 """The errors, with docker's message, for combining swarm mode and a cluster store on one host."""
 
-from __future__ import annotations
-
 from swarmnet.core.errors import FailedPrecondition
 
 

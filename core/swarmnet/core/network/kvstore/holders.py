@@ -5,8 +5,6 @@ rotation waits for it, for up to one more period. One that an operator or a host
 briefly, as for a restart of the worker or the store.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """A store-mode cluster as one host's cache shows it, in the messages that describe a swarm."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final

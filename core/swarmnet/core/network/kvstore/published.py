@@ -8,8 +8,6 @@
 While this host has no store, it cannot tell who is silent, nor who has restarted.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from swarmnet.core.network.endpoints import Endpoint

@@ -1,7 +1,5 @@
 """The cluster store's keys, relative to ROOT, and the records under them. shared.proto describes both."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final, TypeAlias
 

@@ -9,8 +9,6 @@ The first line encrypts and every line decrypts. To replace a key without downti
 every host, then move it to the top on every host, and drop the old line once all scopes have rotated.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from binascii import Error
 from collections.abc import Mapping, Sequence

@@ -8,8 +8,6 @@ The tag is the value's last field, so it covers exact bytes, and older releases 
 first line of the file makes tags and every line verifies them, as in sealing.py.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from typing import Final

@@ -11,8 +11,6 @@ The same evidence refuses a record that is written again later. Hosts of release
 their deletions are believed unless the table is lost too.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from swarmnet.api.v1 import shared_pb2 as shared

@@ -12,8 +12,6 @@ nftables 1.0.2 refuses a random number within a key. With `via_priority`, the ru
 the priority of the connection's first packet, which the kernel resets when the packet leaves the sandbox.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Firewall rules in a sandbox: the DNS redirect, and load balancing for virtual IPs and the routing mesh."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

@@ -7,8 +7,6 @@ cloud metadata services, the ports of managers and workers, or the cluster store
 and ports pass, because the client of a published port may use them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import Final

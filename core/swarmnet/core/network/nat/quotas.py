@@ -4,8 +4,6 @@ A published port may take three quarters of the conntrack table. Only the sandbo
 be expressed in iptables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 from zlib import crc32

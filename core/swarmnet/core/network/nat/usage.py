@@ -10,8 +10,6 @@ table, and they outlive the worker. For each IP version:
 `INCOMPLETE` has an element while a flow may be missing from them.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from functools import lru_cache

@@ -5,8 +5,6 @@ other end. A lane is used only while the peer reports it. Other flows take the o
 nothing. A set of lanes is a bit mask.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

@@ -4,8 +4,6 @@ A slow or stopped peer leaves no gap. An outage leaves only one, so gaps are cou
 random loss, the share of probes that follow a gap equals the loss rate. The test is a cumulative sum (CUSUM).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _NUMBERS: Final = 255

@@ -1,7 +1,5 @@
 """Path MTU discovery without ICMP, after RFC 8899, with several sizes in each round trip."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _RECHECK_TICKS: Final = 16

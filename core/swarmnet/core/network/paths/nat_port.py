@@ -4,8 +4,6 @@ Packets go to the port that the peer's authenticated ones come from, as replies 
 the peer does not hear those, they go in turn to that port and to port 4500, which the router may forward.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT, FALLBACK_SOURCE_PORT

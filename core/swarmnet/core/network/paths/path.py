@@ -10,8 +10,6 @@ A path is idle while neither end has traffic for the other. It then sends few fu
 Time is counted in ticks, so a worker that stalls does not blame its peers for the silence.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, NamedTuple
 

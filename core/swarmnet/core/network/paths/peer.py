@@ -11,8 +11,6 @@ Silence leads to a fallback only while the peer is RUNNING. It is not reported w
 block is not remembered while the peer is unreachable. Both excuses outlast their cause by BLOCKED_TICKS.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The wire format of path probes: Ethernet frames in VXLAN that no bridge forwards (docs/wire-formats.md)."""
 
-from __future__ import annotations
-
 import hmac
 import struct
 from typing import Final, NamedTuple

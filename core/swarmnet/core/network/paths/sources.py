@@ -11,8 +11,6 @@ come from their advertised addresses:
     REWRITTEN -> ADVERTISED    a probe comes from that address, and none has come from another for a minute
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """Totals of tunnel counters, for clients that do not need each tunnel."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from swarmnet.api.v1 import encryption_pb2 as encryption

@@ -4,8 +4,6 @@ Probes are one flow, so they miss a router that spreads a host's flows over seve
 stays bound all the same: a task that outlived its worker sends such frames too, and must not switch that off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from ipaddress import ip_address

@@ -7,8 +7,6 @@ Every packet of an outgoing connection is checked, in both directions, so removi
 connections.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address

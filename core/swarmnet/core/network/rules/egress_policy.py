@@ -3,8 +3,6 @@
 Both the mode and the rules belong to the source service. Rules only allow, so their order does not matter.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_network

@@ -1,7 +1,5 @@
 """A sandbox's extra hosts: NAME:ADDRESS entries, in which `host-gateway` stands for the sandbox's host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ The kernel knows a service by its identity: a number derived from its name. A po
 blocks, so a packet costs one lookup for each block size in use, however many rules there are.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The mode belongs to a network. The rules belong to the destination service, so t
 and removed with it. Rules only allow, so their order does not matter.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The sources of a published port: the CIDRs of the clients that may connect. An empty list admits all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address, ip_interface, ip_network
 from typing import Final

@@ -8,8 +8,6 @@ Programs cache addresses beyond their TTL, so nothing expires. Two separate budg
 So one name's churn evicts only its own addresses. An address that is in use is never evicted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator, Sequence
 from typing import Final, TypeAlias
 

@@ -3,8 +3,6 @@
 Check the text with `rule_urls` first, because these errors repeat it.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Callable, Sequence

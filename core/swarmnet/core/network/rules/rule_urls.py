@@ -4,8 +4,6 @@ A password may contain commas, spaces, `@` and `/`, so a list must be checked be
 before the last `@` is treated as secret.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

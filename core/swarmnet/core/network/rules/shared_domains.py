@@ -1,7 +1,5 @@
 """The domains under which anyone can get a name, according to the Public Suffix List."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cache
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """The wildcard rules that stand for many suggested egress rules below one domain."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final

@@ -9,8 +9,6 @@ Both draw on the same census, so each counts the slots that the other has taken.
 A drained node's stateful tasks exceed the quorum's limit together if no other slot is down (pacing.py).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

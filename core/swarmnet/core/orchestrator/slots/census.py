@@ -1,7 +1,5 @@
 """A service's slots by class, kept up to date one slot at a time, so that pacing never walks the service."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Mapping
 from enum import IntEnum, auto

@@ -1,7 +1,5 @@
 """Classifies one slot for its service's census."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 

@@ -7,8 +7,6 @@ Stateful tasks leave last, because the others' replacements may need them to sta
 The only state is `Task.eviction`, and `Task.evicted_at` as the time of the last progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum, auto
 from typing import Final, NamedTuple

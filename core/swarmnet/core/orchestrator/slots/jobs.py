@@ -8,8 +8,6 @@ A failed task is replaced according to the restart policy, and its slot still co
 policy allows no more restarts, the next slot starts, and the job stays incomplete until it is run again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

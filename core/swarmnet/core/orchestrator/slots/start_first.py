@@ -5,8 +5,6 @@ on a node. The old task must then stop first. A replicated service does this for
 the freed capacity lets the remaining slots update start-first in turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -3,8 +3,6 @@
 They write nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Final, Protocol

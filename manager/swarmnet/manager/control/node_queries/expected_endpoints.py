@@ -1,7 +1,5 @@
 """The endpoints that all nodes on a network should have, and what one node's answer lacks of them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple

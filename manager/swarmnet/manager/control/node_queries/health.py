@@ -1,7 +1,5 @@
 """RPCs that query workers for their health and test the connectivity between them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

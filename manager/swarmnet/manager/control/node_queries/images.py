@@ -1,7 +1,5 @@
 """RPCs that list, remove, prune and load images in the workers' local stores."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 

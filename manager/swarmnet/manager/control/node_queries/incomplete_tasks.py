@@ -1,7 +1,5 @@
 """The running tasks that lack part of their networking. Connectivity tests try only a sample of the tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The ServiceLogs RPC, which polls the tasks' nodes for log lines in rounds."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The TestService RPC: plans the hops from each node to a service and makes the nodes test them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The GetTaskUsage RPC, which queries nodes for the resource usage of their tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Detection of the volumes and images that a node's tasks use, or may use after a restart or rollback."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 

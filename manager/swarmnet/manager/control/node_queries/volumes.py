@@ -1,7 +1,5 @@
 """RPCs that list, inspect and remove named volumes by querying the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from swarmnet.api.v1 import control_pb2 as control

@@ -9,8 +9,6 @@ snapshot. Peers may detect that (rollback_detection.py). A sole manager has no p
 directory as a copy after every reboot.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -4,8 +4,6 @@ Taking a snapshot involves three threads: the Raft thread picks the last entry, 
 state machine once it has applied exactly that entry, and a background thread encodes, encrypts and writes.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A manager's Raft directory: data keys, journal, snapshot, and a lock against a second process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

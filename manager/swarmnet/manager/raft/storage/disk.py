@@ -1,7 +1,5 @@
 """The disk interface of Raft's storage, its real implementation, and atomic file replacement."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

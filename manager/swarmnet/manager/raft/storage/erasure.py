@@ -7,8 +7,6 @@
 Each step is visible on disk, so a restarted manager continues with the next one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

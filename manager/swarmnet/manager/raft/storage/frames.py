@@ -8,8 +8,6 @@ frame was never acknowledged and is discarded. A bad frame followed by a good on
 The header and the frame number are authenticated, so a frame cannot be moved within or between files.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ before that. Entries covered by a durable snapshot leave memory immediately, and
 segments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final

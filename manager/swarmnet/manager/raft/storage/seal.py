@@ -5,8 +5,6 @@ older keys are destroyed once nothing on disk uses them. Changing the key-encryp
 small key file, not the log.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

@@ -9,8 +9,6 @@ the disk has no space for another segment. Ordinary entries also leave the `clea
 the commands that free the disk. Each new segment restores both reserves.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

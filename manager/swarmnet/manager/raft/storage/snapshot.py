@@ -5,8 +5,6 @@ it is split into chunks and ends with its SHA-256, so that an incomplete transfe
 reconnection, is discarded and repeated.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import struct

@@ -1,7 +1,5 @@
 """Conversion between pysyncobj's messages and protobuf. Nothing from the network is ever unpickled."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from swarmnet.api.v1 import raft_pb2 as raft

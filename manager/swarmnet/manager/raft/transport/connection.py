@@ -6,8 +6,6 @@ Incoming messages go to the handler directly from the event loop's callback, wit
 every write passes through here several times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The outgoing connection to one peer, with reconnection and a diagnosis of connection failures."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import errno

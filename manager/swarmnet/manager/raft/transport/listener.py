@@ -1,7 +1,5 @@
 """The listener on the Raft port, with limits on concurrent TLS handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -4,8 +4,6 @@ Known addresses are saved in a file. The log has only the addresses that manager
 may be outdated after a restart, so both may point to hosts where no manager is left.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """The Raft gRPC service on the managers' port. It can be served before this manager is in a swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol, TypeAlias
 

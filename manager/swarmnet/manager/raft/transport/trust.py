@@ -1,7 +1,5 @@
 """Authorization of Raft connections by the key in the peer's certificate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import TypeAlias

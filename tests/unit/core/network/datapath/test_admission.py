@@ -1,7 +1,5 @@
 """A refusal stops what is new, and removes nothing that running tasks have."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import combinations
 

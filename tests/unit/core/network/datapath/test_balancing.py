@@ -1,7 +1,5 @@
 """The choice of backends, and detection of the balancer changes that can make UDP flows stale."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from itertools import product

@@ -1,7 +1,5 @@
 """Egress subnets, addresses, and the order of egress steps in a plan."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Plans for the fallback to ESP in UDP."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

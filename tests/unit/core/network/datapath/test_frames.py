@@ -1,7 +1,5 @@
 """The port filter, run in a small interpreter of classic BPF."""
 
-from __future__ import annotations
-
 import struct
 from ipaddress import ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """On-link subnets: they cover every possible endpoint, and no more of an IPv6 subnet."""
 
-from __future__ import annotations
-
 from ipaddress import IPv6Network, ip_address, ip_network
 
 import pytest

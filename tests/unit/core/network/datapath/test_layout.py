@@ -1,7 +1,5 @@
 """The SAs, policies, links, forwarding entries and MTUs that a desired state is laid out as."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

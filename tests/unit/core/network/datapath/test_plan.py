@@ -1,7 +1,5 @@
 """Plans reach the desired state from any state, and never expose a network on the way."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

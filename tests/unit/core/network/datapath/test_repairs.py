@@ -1,7 +1,5 @@
 """Summaries of repaired kernel state, by network."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.unit.datapath_cases import desired, network, task

@@ -1,7 +1,5 @@
 """DNS responses to valid and malformed queries."""
 
-from __future__ import annotations
-
 import random
 from ipaddress import ip_address
 

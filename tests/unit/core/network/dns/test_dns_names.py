@@ -1,7 +1,5 @@
 """DNS name resolution and backend selection."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from ipaddress import ip_address
 

@@ -3,8 +3,6 @@
 Installed iptables rules are recognised by their text, so a change in golden/ affects upgrades.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.core.network.gossip.broadcast import Fanout

@@ -1,7 +1,5 @@
 """Pairing's record of peers, and its refusal to fall back to common keys."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """The gossip protocol through its public interface: joining and leaving networks, peers and syncs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 from random import Random

@@ -1,7 +1,5 @@
 """The cache of verified signatures."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 from swarmnet.core.network.endpoints import Endpoint, mac_of, public_key, sign

@@ -1,7 +1,5 @@
 """Owners' signed deltas are stored and relayed unchanged."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address as ip_of
 from random import Random
 

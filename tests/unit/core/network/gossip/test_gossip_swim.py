@@ -1,7 +1,5 @@
 """One node's SWIM state machine, stepped manually: the messages it sends and the rumors it accepts."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import pairwise
 from random import Random

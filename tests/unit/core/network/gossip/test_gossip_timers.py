@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from math import inf
 
 from swarmnet.core.network.gossip.timers import Due, Timers

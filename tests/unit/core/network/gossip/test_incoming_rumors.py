@@ -1,7 +1,5 @@
 """A sync's rumors are applied in batches, because each new member has signatures to verify."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from math import inf
 

@@ -1,7 +1,5 @@
 """The key ratchet of a dispatcher session: each key is used once, in order, and then erased."""
 
-from __future__ import annotations
-
 import pytest
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher

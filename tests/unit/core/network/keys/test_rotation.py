@@ -1,7 +1,5 @@
 """The rotation state machine: no loss, delay or restart leads to a packet that a holder cannot decrypt."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from itertools import cycle

@@ -1,7 +1,5 @@
 """Sysctls that appear when a kernel module is loaded."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The data path's handling of a host that was restored from a snapshot."""
 
-from __future__ import annotations
-
 import errno
 from concurrent.futures import Executor
 from contextlib import nullcontext

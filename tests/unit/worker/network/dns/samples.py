@@ -1,7 +1,5 @@
 """Sample DNS zones, and answers without a server."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from random import Random
 

@@ -1,7 +1,5 @@
 """The embedded DNS resolver on loopback sockets: answers, forwarding and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

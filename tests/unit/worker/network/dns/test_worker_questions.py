@@ -1,7 +1,5 @@
 """DNS sockets survive a worker restart in systemd's file descriptor store."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The warnings on a node whose firewall lacks the strongest guard, or optional rules."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

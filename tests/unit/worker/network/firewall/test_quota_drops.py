@@ -1,7 +1,5 @@
 """The totals and conditions that follow from the kernel's drop counters."""
 
-from __future__ import annotations
-
 from swarmnet.worker.network.firewall.quota_drops import HOLD_S, QuotaWatch
 
 

@@ -1,7 +1,5 @@
 """The managers' assignments contain everything needed for paired gossip from the first epoch on."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.unit import local_raft as local

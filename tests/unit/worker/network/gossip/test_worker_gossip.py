@@ -1,7 +1,5 @@
 """The gossip I/O shell on real sockets: three workers and unauthenticated clients on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

@@ -1,7 +1,5 @@
 """The ledger of used keys, and the network reports sent to managers."""
 
-from __future__ import annotations
-
 import errno
 import json
 import stat

@@ -1,7 +1,5 @@
 """The decision whether batches may reach the kernel's ESP offload."""
 
-from __future__ import annotations
-
 import errno
 from unittest.mock import Mock
 

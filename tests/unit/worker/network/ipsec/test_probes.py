@@ -1,7 +1,5 @@
 """Parsing of captured packets, probe results and tunnel statistics."""
 
-from __future__ import annotations
-
 import struct
 import time
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """A worker's boot key in its run directory."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from uuid import UUID

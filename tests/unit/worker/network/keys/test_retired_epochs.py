@@ -1,7 +1,5 @@
 """A worker never installs an epoch that it has retired."""
 
-from __future__ import annotations
-
 import json
 import threading
 from pathlib import Path

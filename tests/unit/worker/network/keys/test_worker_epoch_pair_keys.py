@@ -1,7 +1,5 @@
 """A worker's pair keys for an epoch outlive its process, but neither its boot nor the network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmnet.api.v1 import types_pb2 as types

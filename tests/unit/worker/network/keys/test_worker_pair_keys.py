@@ -1,7 +1,5 @@
 """The use of pair keys in ESP key derivation, as selected by the assignment."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.desired import Desired

@@ -1,7 +1,5 @@
 """Failover between Consul servers, and TLS roots that Python 3.13 would reject."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

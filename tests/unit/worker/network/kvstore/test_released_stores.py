@@ -1,7 +1,5 @@
 """Cluster stores and saved copies that released versions wrote (tests/released_state) open and upgrade."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

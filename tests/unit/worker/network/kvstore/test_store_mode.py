@@ -1,7 +1,5 @@
 """Store mode on an in-memory store: allocation, key rotation and store faults."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import time

@@ -1,7 +1,5 @@
 """The search for the cluster store's addresses, which are closed to containers."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

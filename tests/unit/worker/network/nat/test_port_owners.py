@@ -1,7 +1,5 @@
 """Detection of the ports that other programs' NAT rules forward."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

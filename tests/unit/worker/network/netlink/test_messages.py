@@ -1,7 +1,5 @@
 """Encoding and decoding of XFRM and netlink messages."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import replace
 from typing import Any

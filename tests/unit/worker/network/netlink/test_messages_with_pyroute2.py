@@ -1,7 +1,5 @@
 """Hand-packed netlink messages, checked against pyroute2's independent decoder."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the Docker executor against an engine that restarts, hangs or changes its API version."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

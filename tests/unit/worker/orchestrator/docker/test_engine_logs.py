@@ -1,7 +1,5 @@
 """Tests of reading container logs of any content and size from the Docker engine."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests of the ContainerCreate requests for tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A layer's compression is detected from its content."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import tarfile

@@ -1,7 +1,5 @@
 """What an image may expect of its container: a writable root, filled volumes, its limits and its names."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the worker's side of `swarmnet image load`."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import hashlib

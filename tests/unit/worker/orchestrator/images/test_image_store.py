@@ -1,7 +1,5 @@
 """Tests of the image store, with plain directories and OCI layouts."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import signal

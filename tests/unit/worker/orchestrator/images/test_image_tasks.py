@@ -1,7 +1,5 @@
 """Tests of tasks that run on images from the worker's store."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

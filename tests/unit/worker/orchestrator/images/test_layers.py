@@ -1,7 +1,5 @@
 """Tests of applying image layers, including malicious ones."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """Malformed archives, layers, configurations and user tables are refused with their cause."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

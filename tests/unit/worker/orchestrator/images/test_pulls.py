@@ -1,7 +1,5 @@
 """Pulls from Debian's docker-registry."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Pulls and lookups against mock registries on loopback that fail, redirect and challenge."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

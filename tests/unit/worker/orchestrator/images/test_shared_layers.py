@@ -1,7 +1,5 @@
 """Tests that images share their layers, and that unneeded ones are collected."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

@@ -1,7 +1,5 @@
 """Tests that images are unpacked once, atomically, and deleted when unused."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -1,7 +1,5 @@
 """Which entry of an index a host takes, and which directory a name gets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of interactive commands in real tasks: terminals, pipes and signals. They need root."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests of the process executor with real namespaces. They need root."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

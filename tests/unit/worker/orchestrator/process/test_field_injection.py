@@ -1,7 +1,5 @@
 """Tests that strings from images and operators cannot inject fields into the shim's spec."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

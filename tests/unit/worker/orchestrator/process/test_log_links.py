@@ -1,7 +1,5 @@
 """Tests of the files that real tasks offer to log shippers."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

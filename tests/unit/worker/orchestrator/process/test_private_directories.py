@@ -1,7 +1,5 @@
 """Tests that tasks cannot see the directories and sockets of swarmnet's daemons."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests that running tasks are found after the worker's state directory is copied, moved or restored."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

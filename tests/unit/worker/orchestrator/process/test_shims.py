@@ -1,7 +1,5 @@
 """Tests that forked shims match directly started ones, and that the fork server is optional. Need root."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

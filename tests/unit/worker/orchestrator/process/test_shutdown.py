@@ -1,7 +1,5 @@
 """`swarmnet-worker --stop-tasks`, with real tasks. tests/vm checks a real shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests that a task in an abnormal state ends with a reason and does not block other tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

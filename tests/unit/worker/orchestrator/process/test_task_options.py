@@ -1,7 +1,5 @@
 """Tests of a service's log, working directory, OOM and swap options in real tasks."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests of file system volumes, volume labels and bind propagation in real tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests of `swarmnet stats`: reading /proc on workers, querying them, and the CLI's output."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that tasks of the image `host` can run the host's programs but not change the host."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

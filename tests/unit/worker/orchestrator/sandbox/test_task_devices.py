@@ -1,7 +1,5 @@
 """Tests of a task's devices and cgroups."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -1,7 +1,5 @@
 """Tests of a task's capabilities, seccomp filter and keyring isolation."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

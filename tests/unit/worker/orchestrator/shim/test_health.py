@@ -1,7 +1,5 @@
 """Tests of the health state machine."""
 
-from __future__ import annotations
-
 from swarmnet.worker.orchestrator.shim.health import Health
 
 

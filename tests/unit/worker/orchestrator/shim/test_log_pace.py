@@ -1,7 +1,5 @@
 """A task's log gets the CPU time that the task leaves of its limit."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

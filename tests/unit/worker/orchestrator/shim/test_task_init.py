@@ -1,7 +1,5 @@
 """A task's pid 1 and its separation from the shim, with real tasks."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

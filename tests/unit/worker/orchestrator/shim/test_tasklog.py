@@ -1,7 +1,5 @@
 """Tests of writing, rotating and reading a task's log."""
 
-from __future__ import annotations
-
 import tracemalloc
 from functools import partial
 from pathlib import Path

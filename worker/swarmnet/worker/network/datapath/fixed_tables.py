@@ -5,8 +5,6 @@ docker_gwbridge only if none of its networks has a gateway. Rules on the host wo
 of other drivers on that bridge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Reading of the kernel's state into a `Layout`, and execution of plan steps, on the data path's thread."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

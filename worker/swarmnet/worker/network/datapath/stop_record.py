@@ -4,8 +4,6 @@ The next worker restores everything in any case. The digests let it tell another
 reports, from those that a new assignment or release brings.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections import defaultdict

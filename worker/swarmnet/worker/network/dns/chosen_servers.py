@@ -1,7 +1,5 @@
 """The servers of a sandbox's `--dns`. Those on its networks are asked from its namespace."""
 
-from __future__ import annotations
-
 import socket
 from functools import partial
 

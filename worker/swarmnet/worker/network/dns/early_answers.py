@@ -5,8 +5,6 @@ nothing, because egress rules must see such answers first: it holds those querie
 connections wait in the listen queue.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -1,7 +1,5 @@
 """Resolution of one sandbox's queries for names outside the swarm, by its runtime or upstream servers."""
 
-from __future__ import annotations
-
 import resource
 import socket
 import time

@@ -1,7 +1,5 @@
 """The host's own name resolution settings, from resolv.conf(5) and hosts(5)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Connections to a DNS server from inside a container, which reach only what the container can."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -3,8 +3,6 @@
 One iteration of asyncio's loop costs more than a whole DNS answer.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import select

@@ -4,8 +4,6 @@ Queries wait in the sockets and the next worker answers them immediately; otherw
 only after 5 s. Without systemd, each worker opens new sockets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import ParamSpec
 

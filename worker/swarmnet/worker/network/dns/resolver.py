@@ -4,8 +4,6 @@ The data path's thread opens the sockets in the namespace. One DNS thread serves
 the worker's event loop do not wait for each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter

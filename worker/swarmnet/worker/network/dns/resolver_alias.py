@@ -3,8 +3,6 @@
 `podman network disconnect` deletes a network's name server from resolv.conf, even if another has the same.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import crc_hqx
 from functools import cache

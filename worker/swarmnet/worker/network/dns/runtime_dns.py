@@ -8,8 +8,6 @@ about that server, and it may appear at any time:
     Podman   runs aardvark-dns on the host's address of each bridge
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ Queries are untrusted. A sandbox that uses up its share of the thread is not rea
 queries wait in its own sockets, and delay nobody else.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections import Counter

@@ -1,7 +1,5 @@
 """DNS over TCP: length-prefixed messages on a non-blocking socket (RFC 7766)."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Every query still gets a new random source port: disconnecting a socket releases
 chose for it (connect(2), AF_UNSPEC).
 """
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable

@@ -5,8 +5,6 @@ answer still counts. A later server's "no such name" waits for the earlier ones,
 A server that has answered nothing for SILENT_S is still asked, but no longer waited for.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import suppress

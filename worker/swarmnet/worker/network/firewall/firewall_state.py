@@ -4,8 +4,6 @@ nftables counts its transactions, including those of iptables-nft (NFT_MSG_GETGE
 linux/netfilter/nf_tables.h). The tables of iptables-legacy are read and hashed without their counters.
 """
 
-from __future__ import annotations
-
 import errno
 from contextlib import closing
 from hashlib import sha256

@@ -4,8 +4,6 @@ Without it, egress, published ports or tunnels would be down until the next peri
 iptables-nft, reports changes; iptables-legacy does not. Constants are from linux/netfilter/nf_tables.h.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import re

@@ -4,8 +4,6 @@ The library uses select(2), which aborts the process on a descriptor above 1023.
 its own descriptor table. No other thread may call it, because all contexts share its cache of interfaces.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

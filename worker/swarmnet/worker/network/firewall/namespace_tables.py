@@ -7,8 +7,6 @@ connects there, and the traffic that the table restricts is cut off until the ta
 This runs on the data path's thread. Others may only `find` a ruleset, and read or `commit` under its lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field

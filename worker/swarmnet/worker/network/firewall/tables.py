@@ -4,8 +4,6 @@ Only nft and the kernel know how a rule is encoded. So the expected content is f
 in an empty namespace, and reading both copies in the same way.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping
 from functools import lru_cache

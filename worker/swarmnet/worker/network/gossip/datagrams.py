@@ -1,7 +1,5 @@
 """Gossip's UDP socket, which reads in batches and never fragments datagrams."""
 
-from __future__ import annotations
-
 import errno
 import select
 import socket

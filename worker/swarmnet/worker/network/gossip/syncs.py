@@ -4,8 +4,6 @@ This uses plain sockets: a thousand nodes that start together make thousands of 
 streams cost several times as much.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -7,8 +7,6 @@ FIFO for writing shows whether it is alive.
 A socket that only the fallback or lanes need leaves port 4500 to other programs (steering.py).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

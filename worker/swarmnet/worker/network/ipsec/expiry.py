@@ -3,8 +3,6 @@
 A notification only triggers a new report, which determines the effect on each network.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -3,8 +3,6 @@
 The kernel reports a packet only after its replay and integrity checks, and does so until the SA is updated.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

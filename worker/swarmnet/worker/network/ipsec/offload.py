@@ -6,8 +6,6 @@ tests the running kernel for further faults, whose fixes distributions backport.
 which on Linux 6.1 and 6.12 repeats nonces in ordinary traffic, and would do so for other programs' SAs too.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

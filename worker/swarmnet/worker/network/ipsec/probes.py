@@ -4,8 +4,6 @@ A probe is a VXLAN packet sent from a host socket with the network's addresses a
 it like container traffic. It carries a frame that bridges never forward.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

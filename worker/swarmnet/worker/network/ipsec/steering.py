@@ -5,8 +5,6 @@ FALLBACK_SOURCE_PORT, and the program hands only those packets to a socket on an
 It does the same for lanes, and for peers whose router rewrites the port (core/network/datapath/steered.py).
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

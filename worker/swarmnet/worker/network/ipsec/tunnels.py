@@ -1,7 +1,5 @@
 """Statistics of the kernel's SAs for operators: by network, peer and epoch, and in total."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path

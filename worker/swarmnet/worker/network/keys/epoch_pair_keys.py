@@ -8,8 +8,6 @@ restarted worker derives the SAs that the kernel already has. There is one file 
 A file with another boot key is ignored: after a reboot, the sequence numbers used with its keys are unknown.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Collection, Mapping

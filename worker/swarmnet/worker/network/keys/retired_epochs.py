@@ -4,8 +4,6 @@ The file is JSON: {"node": ID, "retired": {SCOPE: EPOCH}}. It applies to that no
 derived from the id, so a host that joins again, or joins another swarm, starts with no record.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from functools import partial

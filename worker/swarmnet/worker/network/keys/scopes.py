@@ -1,7 +1,5 @@
 """Conversion between the API's key messages and epochs: keys come in, acknowledgements go out."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import Final

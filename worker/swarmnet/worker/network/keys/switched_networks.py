@@ -3,8 +3,6 @@
 The file is JSON: {NETWORK ID: STAGE}. A network that was created encrypted is so in every backup.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from functools import partial

@@ -4,8 +4,6 @@ The copy is not synced, because it changes often. The fact that the cluster auth
 survive a power cut, so it is a file of its own.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import structlog

@@ -5,8 +5,6 @@ network is full. Only the record of a host without endpoints expires. A host tha
 still free (local_endpoints.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final

@@ -4,8 +4,6 @@ A host that starts from a copy of another's disk has that host's id. It looks li
 another address, so either one writes nothing until the store shows that no other machine uses the id.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress

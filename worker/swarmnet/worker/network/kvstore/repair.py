@@ -5,8 +5,6 @@ table of networks, their keys, and the records of silent hosts. Every write is a
 do that at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Final

@@ -1,7 +1,5 @@
 """The API of a store-mode worker: networks, keys and endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import shlex

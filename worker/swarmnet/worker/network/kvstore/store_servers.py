@@ -4,8 +4,6 @@ They are those of --cluster-store and of the members that the store names. They 
 closed if the worker starts while DNS or the store is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """A test for a sandbox's TCP connections that is cheaper than a conntrack dump."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ An eBPF program on the loopback interface rewrites the ports. NAT would turn on 
 the sandbox's traffic. Loopback packets have no checksum yet, so none needs updating.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 from functools import cache

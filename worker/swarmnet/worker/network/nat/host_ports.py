@@ -5,8 +5,6 @@ does this by DNAT, except for IPv6 clients of an IPv4-only sandbox (relays.py). 
 swarm, a host process or another program's NAT rule already uses it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ At boot the worker starts before Docker, whose bridges have no routes yet. A new
 of one of them, and cut off its containers and Docker's routing mesh.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from swarmnet.core.errors import InvalidArgument

@@ -7,8 +7,6 @@ are no longer supported.
 Constants are from linux/ip_vs.h, linux/genetlink.h and linux/netfilter/nfnetlink_conntrack.h.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Collection, Iterable

@@ -4,8 +4,6 @@ A container joins and leaves `open-egress` networks while it runs. Moving its ad
 range would end its connections.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

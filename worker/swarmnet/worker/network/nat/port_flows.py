@@ -1,7 +1,5 @@
 """The cleanup of the host's conntrack entries of UDP ports whose target has changed."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Detection of host ports that a process or another program's NAT rule already uses."""
 
-from __future__ import annotations
-
 import errno
 import shlex
 import socket

@@ -4,8 +4,6 @@ The kernel cannot translate between IP versions, or from [::1]. So the worker ac
 proxies them. Connections that the kernel translates never reach a relay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterable

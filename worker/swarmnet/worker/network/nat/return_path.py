@@ -4,8 +4,6 @@ They stay for the life of the sandbox, because connections may still use them. C
 linux/rtnetlink.h and linux/fib_rules.h.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

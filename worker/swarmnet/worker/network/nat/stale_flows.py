@@ -5,8 +5,6 @@ and walks the host's table only if the entries cannot be named. So a deletion ca
 judged by the balancer of that moment, under the sandbox's lock: it never hits an address's next holder.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The reader of a sandbox's usage sets (core/network/nat/usage.py), by netlink."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterable
 from typing import Final

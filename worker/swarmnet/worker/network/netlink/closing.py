@@ -1,7 +1,5 @@
 """The thread that closes netfilter sockets."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

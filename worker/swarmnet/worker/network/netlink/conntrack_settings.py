@@ -1,7 +1,5 @@
 """The sysctls of conntrack: its size, and the timeouts that keep idle connections working."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache, partial

@@ -4,8 +4,6 @@ They block, and their cost does not follow the number of entries. Constants are 
 linux/netfilter/nfnetlink_conntrack.h.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import islice
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """ARP and forwarding entries as rtnetlink messages (linux/neighbour.h), packed by hand for speed."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

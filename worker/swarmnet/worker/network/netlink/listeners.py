@@ -3,8 +3,6 @@
 Unlike /proc/net/tcp, the cost does not grow with the host's open connections.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterator
 from contextlib import closing

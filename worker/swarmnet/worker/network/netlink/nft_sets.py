@@ -3,8 +3,6 @@
 Keys and values are in the kernel's form: each field of a concatenation is padded to 4 bytes.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The attribute layout of one message is reused for the next one of the same lengt
 one step. Only a message with another layout is parsed attribute by attribute.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from operator import itemgetter

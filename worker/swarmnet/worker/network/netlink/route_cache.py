@@ -1,7 +1,5 @@
 """Reuse of what was read from a network namespace, until the kernel reports a change there."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The MTU is locked. Otherwise IPv6 would raise it with the link's, and forwarded 
 Constants are from linux/rtnetlink.h.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter, defaultdict
 from typing import Final, NamedTuple

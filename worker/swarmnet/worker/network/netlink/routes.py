@@ -1,7 +1,5 @@
 """The destinations of the host's routes (linux/rtnetlink.h), decoded by hand: a router has a million."""
 
-from __future__ import annotations
-
 import struct
 import sys
 from typing import Final

@@ -3,8 +3,6 @@
 The kernel keeps the entries of all namespaces in one table, so each listing walks those of the whole host.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ On a busy host a container could start before that. It would lose its first pack
 after a second.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Final

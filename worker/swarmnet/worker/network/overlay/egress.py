@@ -3,8 +3,6 @@
 Traffic is filtered by the firewall, the bridge's gate (core/network/datapath/gate.py) and the port filters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial

@@ -10,8 +10,6 @@ Rules outlast interfaces, so a network's packets never follow a default route. U
 same, but Docker refuses an address that any route covers.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

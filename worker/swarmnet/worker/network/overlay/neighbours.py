@@ -4,8 +4,6 @@ The default limit is 1,024 entries. One container that contacts every address of
 and no other container could then reach a new neighbour.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache, partial
 from pathlib import Path

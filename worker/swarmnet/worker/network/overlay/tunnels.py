@@ -5,8 +5,6 @@ accept a MAC only from that device, so both are unlocked. They are isolated, so 
 to the other, except on the ingress network, where they would then not reach the tasks' isolated ports.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

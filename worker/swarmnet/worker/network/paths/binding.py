@@ -1,7 +1,5 @@
 """The prober's record of where its peers' plaintext comes from (core/network/paths/sources.py)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

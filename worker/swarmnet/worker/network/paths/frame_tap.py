@@ -4,8 +4,6 @@ A bound VXLAN device drops such frames without a trace. The socket's small buffe
 can cause, and makes the result a sample.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress

@@ -3,8 +3,6 @@
 The path probes share one network among all, so they do not show that this network's keys and devices work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import Final, NamedTuple
 

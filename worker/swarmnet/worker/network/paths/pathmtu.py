@@ -4,8 +4,6 @@ It does not rely on "packet too big" errors, which many networks drop (RFC 4821)
 fits in both directions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Probing of the tunnels to all peers. The results go to the network reconciler and to operators."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """The sockets of path probes: UDP senders and a tap on the host, and a receiver on each VXLAN device."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import select

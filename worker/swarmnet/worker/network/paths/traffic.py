@@ -3,8 +3,6 @@
 Probes leave through the host's own sockets, so these counters do not include them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping

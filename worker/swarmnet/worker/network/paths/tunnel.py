@@ -1,7 +1,5 @@
 """A probed tunnel: its peer, the networks that carry its probes, and what operators are told about it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

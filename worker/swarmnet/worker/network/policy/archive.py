@@ -3,8 +3,6 @@
 A separate thread writes them, so that a slow or full disk does not hold up the data path.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait

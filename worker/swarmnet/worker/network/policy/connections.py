@@ -1,7 +1,5 @@
 """The TCP and UDP sockets of a sandbox, from /proc/net."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress

@@ -3,8 +3,6 @@
 Each function acts on the calling thread's namespace, and raises OSError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from ipaddress import ip_network

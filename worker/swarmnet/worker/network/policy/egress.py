@@ -3,8 +3,6 @@
 Names are remembered in mode `off` too, so that a first rule covers the addresses that a task already has.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """The egress flows that a sandbox's table has recorded, read by netlink (linux/netfilter/nf_tables.h)."""
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The policy tables in the namespaces of a node's networks. They are written on the data path's thread."""
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A policy table's recorded flows and counters, read by netlink (linux/netfilter/nf_tables.h)."""
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Iterator, Mapping

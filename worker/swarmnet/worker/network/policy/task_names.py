@@ -4,8 +4,6 @@ Their journal is a file of JSON lines: the task's policy and link, then one line
 With it a restarted worker admits DNS answers before it has an assignment.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Collection, Container, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The worker's Docker engine client, which tolerates restarts and upgrades of the engine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final

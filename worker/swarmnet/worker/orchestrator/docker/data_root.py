@@ -1,7 +1,5 @@
 """The directory in which a Docker engine keeps its images, containers and volumes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ An attachment runs only a holder container, in the network namespace that the da
 standalone container joins the holder, so it is connected and protected before it starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The worker's side of `exec` in a container task, through the Docker engine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence

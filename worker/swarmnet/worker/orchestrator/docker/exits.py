@@ -4,8 +4,6 @@ The exit code cannot tell: a database exits with 0 when the engine stops it. The
 outlives a container that exits by itself, and is killed as soon as the engine stops.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final

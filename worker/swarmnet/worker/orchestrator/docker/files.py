@@ -1,7 +1,5 @@
 """Secrets and configs of container tasks, kept on a tmpfs of the worker and bind-mounted from there."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

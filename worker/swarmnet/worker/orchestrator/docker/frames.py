@@ -6,8 +6,6 @@ A frame without a final newline continues in the next one. See
 https://docs.docker.com/reference/api/engine/#tag/Container/operation/ContainerAttach
 """
 
-from __future__ import annotations
-
 import struct
 from datetime import datetime
 from functools import lru_cache

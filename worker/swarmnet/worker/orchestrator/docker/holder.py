@@ -8,8 +8,6 @@ The program is written in machine code here, because the image must be available
 cannot run in an empty root.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """The size limit of a container's log. A Docker engine does not report what its rotation has deleted."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final

@@ -13,8 +13,6 @@ engine passes over whole files if it lags. So it is given up unless it begins wi
 and when the reader falls behind a log that rotates. A new history then continues from the reader's position.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

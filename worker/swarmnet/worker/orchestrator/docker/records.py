@@ -5,8 +5,6 @@ ended. A record is written before its container is created, and removed after it
 none, so the file `complete` says that every container has one. `answered` says that the engine has worked.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

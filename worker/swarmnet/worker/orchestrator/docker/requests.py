@@ -1,7 +1,5 @@
 """Docker Engine API requests for a task and its holder (https://docs.docker.com/reference/api/engine/)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain

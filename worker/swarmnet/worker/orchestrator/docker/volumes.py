@@ -1,7 +1,5 @@
 """The volumes of a Docker engine, and the containers other than tasks that write to them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

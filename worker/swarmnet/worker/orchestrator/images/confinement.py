@@ -1,7 +1,5 @@
 """A temporary `chroot`, in which the kernel keeps every path and link inside one directory."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

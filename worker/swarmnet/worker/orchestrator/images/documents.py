@@ -5,8 +5,6 @@ whose name ends in `?` may be missing or empty. Other fields are ignored.
 As in Go, a field's name may be in any case.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final, NamedTuple
 

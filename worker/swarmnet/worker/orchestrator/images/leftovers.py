@@ -4,8 +4,6 @@ Several workers may share a store. Each holds a shared lock on it while it write
 exclusive lock knows that this host's temporary directories are abandoned.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

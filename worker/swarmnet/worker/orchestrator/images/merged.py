@@ -2,8 +2,6 @@
 (https://docs.kernel.org/filesystems/overlayfs.html).
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Pulls of images into the worker's store. Tasks that need the same image share one download."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

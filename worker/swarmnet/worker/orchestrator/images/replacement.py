@@ -1,7 +1,5 @@
 """The replacement of directories in the image store, which either happens completely or is undone."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

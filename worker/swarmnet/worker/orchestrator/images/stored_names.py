@@ -1,7 +1,5 @@
 """The names of the images in the store. One that is too long for its directory is in a file inside."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

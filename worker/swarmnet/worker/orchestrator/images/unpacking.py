@@ -8,8 +8,6 @@ through an overlay of those below it, which leaves whiteouts and links across la
 image is unusable, the process exits with 1 and writes the reason to stderr.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import resource

@@ -1,7 +1,5 @@
 """What a worker remembers of a task's runs, and the rule for starting the task again without a leader."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """The tasks' histories, with one file each in the run directory, so that they outlast a worker's restart."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from contextlib import suppress

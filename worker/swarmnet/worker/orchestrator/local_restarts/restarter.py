@@ -5,8 +5,6 @@ addresses, so peers need nothing from a manager, and the managers see a task tha
 of its restarts. `states.decide` chooses; this module gathers its inputs and keeps the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

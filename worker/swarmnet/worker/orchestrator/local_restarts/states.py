@@ -8,8 +8,6 @@
 Each pass decides about an ended task afresh, so a reported end is withheld again if the leader is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The worker's side of `exec` in a process task, for interactive and non-interactive commands."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """What /proc knows of a task beyond its status file, which lags on a full, read-only or stalled disk."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

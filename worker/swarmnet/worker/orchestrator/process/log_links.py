@@ -6,8 +6,6 @@ Each file is a hard link to a segment of a task's log. The task's shim makes it,
 The name identifies the lines at no cost per line, and a shipper needs no access to the tasks' other files.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 The directories of other daemons, such as a manager on the same host, are read from their command lines.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -4,8 +4,6 @@ A task's lock file normally shows that it is alive. That fails if the worker's s
 copied to another disk or restored from a backup, because the shim then locks a different file.
 """
 
-from __future__ import annotations
-
 import signal
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 A shim is forked from the fork server if possible, and otherwise gets its own interpreter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -6,8 +6,6 @@ starts no task and reports only the ends that the managers asked for: they might
 this host again. Before all this, that worker moves clients and tasks away (worker/swarm_mode/departure.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

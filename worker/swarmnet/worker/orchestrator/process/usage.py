@@ -4,8 +4,6 @@ Without cgroups of its own, a task is the set of processes in its pid namespace.
 process is charged to the process that reaped it, ultimately the task's init.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress

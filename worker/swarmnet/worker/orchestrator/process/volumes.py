@@ -1,7 +1,5 @@
 """Volumes of process tasks. A named volume is a directory that outlives its tasks, plus a labels file."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -5,8 +5,6 @@ see them all. On a hybrid host, each controller belongs to one of the two versio
 removed with the task. If the host cannot enforce a requested limit, the task does not start.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The cgroup v2 device filter, a BPF program of type BPF_PROG_TYPE_CGROUP_DEVICE (linux/bpf.h)."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Collection, Iterator, Mapping

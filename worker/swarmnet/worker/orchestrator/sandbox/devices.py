@@ -1,7 +1,5 @@
 """The standard devices of a task, and the standard streams that lead to one."""
 
-from __future__ import annotations
-
 import os
 import stat
 

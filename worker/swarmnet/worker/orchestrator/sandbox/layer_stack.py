@@ -4,8 +4,6 @@ A root is either a complete tree, or a directory named `diff` that holds one lay
 file `lower` next to a `diff` lists the directories below it, relative to the cache that holds them all.
 """
 
-from __future__ import annotations
-
 import os
 
 DIFF = "diff"

@@ -1,7 +1,5 @@
 """Irreversible restrictions that a shim applies to a task: capabilities, keyrings and seccomp filters."""
 
-from __future__ import annotations
-
 import errno
 import os
 

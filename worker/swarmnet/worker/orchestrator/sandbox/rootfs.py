@@ -5,8 +5,6 @@ host. /dev, /run and /tmp are always private and writable. Every mount is `nodev
 standard devices, so that no other device node can be opened.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -6,8 +6,6 @@ and has a history of kernel exploits. Calls newer than _NEWEST fail as on a kern
 library falls back to older ones.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterator
 from functools import cache

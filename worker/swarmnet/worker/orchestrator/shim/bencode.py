@@ -3,8 +3,6 @@
 Shims use it because importing `json` would take half of their start-up time.
 """
 
-from __future__ import annotations
-
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any

@@ -4,8 +4,6 @@ Replacing a file on the host, as a DHCP client does with resolv.conf, detaches t
 namespaces.
 """
 
-from __future__ import annotations
-
 import select
 import time
 

@@ -11,8 +11,6 @@ master descriptor if there is one, or `-` and an error message. The output of a 
 its copies of the standard streams and the terminal, so they end with the command or the worker.
 """
 
-from __future__ import annotations
-
 import _socket
 import fcntl
 import os

@@ -13,8 +13,6 @@ The shim overwrites the server's command line with its own, because later worker
 PADDING reserves the space.
 """
 
-from __future__ import annotations
-
 import _socket
 import os
 

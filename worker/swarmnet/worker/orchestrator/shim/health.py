@@ -6,8 +6,6 @@ The schedule is docker's. Each check, including the first, waits one interval. W
 within its start period, the start interval applies instead, and failures do not count.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

@@ -3,8 +3,6 @@
 python -I -S -c "... hide_in_task.run()" TASK_DIRECTORY INIT_PID DIRECTORY...
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -5,8 +5,6 @@ the task's cgroup, the shim would be throttled together with the stop that it ha
 time from health checks, and under cgroup v2 would also count towards the task's memory and processes.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -4,8 +4,6 @@ Each status goes to a memfd before it goes to the disk. The first one on the dis
 workers open it through /proc (process/live_status.py).
 """
 
-from __future__ import annotations
-
 import os
 
 from swarmnet.host.system.libc import memfd_create

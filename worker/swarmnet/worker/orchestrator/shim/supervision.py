@@ -1,7 +1,5 @@
 """The shim's main loop, which logs a task's output, receives its health reports and stops it."""
 
-from __future__ import annotations
-
 import os
 import select
 import time

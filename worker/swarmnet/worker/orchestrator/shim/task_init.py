@@ -4,8 +4,6 @@ It is the host's static tini, the program behind `docker run --init`. A task can
 so the init is executed like a command: it has the task's privileges, and none of the shim's memory.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

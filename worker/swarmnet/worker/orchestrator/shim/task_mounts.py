@@ -5,8 +5,6 @@ task's root, so a symbolic link in an image cannot lead to the host. The kernel 
 worker's memfd to the tmpfs; this process never reads them.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from _ctypes import get_errno

@@ -1,7 +1,5 @@
 """One record for the data behind each writable mount on each node, from the reports and the tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """The index of the host whose directories each service's first slot last wrote to."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The data that a task must find on its node. The worker checks it, because a report can be out of date."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types

@@ -1,7 +1,5 @@
 """Where a task goes that needs another service's copy: a job, a single reader, or a member of one stack."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 

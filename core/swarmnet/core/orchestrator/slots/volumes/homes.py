@@ -4,8 +4,6 @@ A slot's home is the node of its last task, so no worker's claim can change it. 
 snapshots, because a scale to zero deletes the tasks. The workers' records outlive the service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from copy import deepcopy
 from typing import Generic, NamedTuple, TypeAlias, TypeVar

@@ -1,7 +1,5 @@
 """The search for the copy that a slot's next task should use. docs/volume-reference.md states the rules."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.modes import is_single
 from swarmnet.core.orchestrator.slots.machine import remedy_for

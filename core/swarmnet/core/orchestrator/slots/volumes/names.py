@@ -1,7 +1,5 @@
 """The names and locations of a task's mounts, which can depend on its slot and its node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from copy import deepcopy

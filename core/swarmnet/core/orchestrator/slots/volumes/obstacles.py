@@ -3,8 +3,6 @@
 A check yields `Blocked` for a task that must wait for what it has found, and text for one that starts anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """The results of the search for a task's data, and the wording that its waits share."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """A pending task's view of its data, which the recovery's gate, the search and the obstacles share."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from functools import cached_property
 

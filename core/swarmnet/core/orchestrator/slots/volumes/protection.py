@@ -3,8 +3,6 @@
 It is derived from the spec and the workers' reports, and never stored, so that no deploy can drop it.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum, auto
 
 from swarmnet.api.v1 import types_pb2 as types

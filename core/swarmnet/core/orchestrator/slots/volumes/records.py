@@ -1,7 +1,5 @@
 """A worker's records of its storage: what each is, which slots last wrote to it, and what it reports."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, MutableSequence, Sequence
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """The gate after a recovery: a slot may have moved since the state was saved, and only workers know that."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.constraints import is_pinned
 from swarmnet.core.orchestrator.slots.nodes import is_lost

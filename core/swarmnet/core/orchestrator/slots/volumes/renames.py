@@ -1,7 +1,5 @@
 """The rule for when one service of a stack may be another under a name that the stack's file has dropped."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

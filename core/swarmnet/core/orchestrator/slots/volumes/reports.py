@@ -1,7 +1,5 @@
 """The index of the storage that workers report, by name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain

@@ -1,7 +1,5 @@
 """Which unused copy a slot without a home takes, and which nodes it avoids if there is none."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from enum import IntEnum, auto
 

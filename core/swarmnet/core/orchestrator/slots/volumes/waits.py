@@ -1,7 +1,5 @@
 """The slots that wait because of their data, for `status` and the metrics."""
 
-from __future__ import annotations
-
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.placement import Placement, slot_key
 from swarmnet.core.orchestrator.slots.volumes.expected import rejection_on

@@ -1,7 +1,5 @@
 """The cluster store's address and credentials, parsed from --cluster-store and --cluster-store-opt."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 The next call opens another, from the current credential files, to the next server that answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -4,8 +4,6 @@ They are read for each connection, so they may be replaced at any time. An unusa
 InvalidArgument that names it and quotes none of it.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Iterator

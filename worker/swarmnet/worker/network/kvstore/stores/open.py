@@ -1,7 +1,5 @@
 """Selection of the client for each kind of cluster store."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """The choice of a server that answers. If none does, this says why, which the client libraries do not."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

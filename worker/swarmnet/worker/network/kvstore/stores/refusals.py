@@ -3,8 +3,6 @@
 They are Unavailable, because callers should retry: the operator's remedy needs no restart.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Final
 

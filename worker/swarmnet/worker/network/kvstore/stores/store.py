@@ -6,8 +6,6 @@ store is unreachable or rejects the client, and OutcomeUnknown if a write was se
 outlast both errors. `connection` has the rule by which all clients recover.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import suppress
 from ipaddress import ip_address

@@ -8,8 +8,6 @@ ZooKeeper has no list of users: each znode's ACL holds the digest of a password.
 lines of its password file, and gives the znodes to the first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
