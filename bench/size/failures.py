@@ -114,7 +114,7 @@ async def _until(condition: Callable[[], Awaitable[bool]], since: float, timeout
     """Wait for the condition, and return the seconds since `since`, or `timeout_s` on a timeout."""
     try:
         await eventually(condition, timeout_s, _POLL_S)
-    except (AssertionError, grpc.aio.AioRpcError, SwarmnetError):
+    except AssertionError, grpc.aio.AioRpcError, SwarmnetError:
         return timeout_s
     return time.monotonic() - since
 

@@ -139,7 +139,7 @@ async def _raft(identity: Identity, host: str) -> str:
             welcome = raft_pb2.RaftWelcome.FromString(await reader.readexactly(length))
             rest = await reader.read(1) if welcome.refused else b""
             writer.transport.abort()
-    except (OSError, asyncio.IncompleteReadError):
+    except OSError, asyncio.IncompleteReadError:
         return _NO_CONNECTION
     if welcome.refused:
         return "refused" if not rest else "refused but kept sending"

@@ -98,7 +98,7 @@ async def test_event_stream_resumes_after_manager_restart(tmp_path: Path) -> Non
                     async for event in events_at(manager, after=after, follow=True):
                         seen.append(event)
                         received.set()
-                except (grpc.aio.AioRpcError, SwarmnetError):
+                except grpc.aio.AioRpcError, SwarmnetError:
                     await asyncio.sleep(0.05)
 
         following = asyncio.create_task(follow())

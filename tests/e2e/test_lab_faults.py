@@ -86,7 +86,7 @@ def process_state(lab, name):
     stat = Path(f"{lab.root()}/proc/{(lab.folder / 'pids' / name).read_text().strip()}/stat")
     try:
         return stat.read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):  # it has been reaped
+    except FileNotFoundError, ProcessLookupError:  # it has been reaped
         return "Z"
 
 

@@ -88,7 +88,7 @@ class Plan:
             raise ValueError(f"a plan begins with a line such as `{example}`")
         try:
             setup = Setup(**{name: int(value) for name, value in (e.split("=") for e in header.split()[1:])})
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ValueError(f"cannot read `{header}`; the defaults are `{example}`") from None
         return cls(setup, tuple(lines if lines[-1:] == [CHECK] else [*lines, CHECK]))
 
@@ -106,7 +106,7 @@ class Plan:
                 model = after(model, line)
             except Inapplicable:
                 raise ValueError(f"the model refuses `{line}` here, or its arguments; {usage}") from None
-            except (TypeError, KeyError, ValueError):
+            except TypeError, KeyError, ValueError:
                 raise ValueError(f"wrong arguments in `{line}`; {usage}") from None
 
     def applicable(self) -> Self:

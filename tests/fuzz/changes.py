@@ -72,7 +72,7 @@ def change_message(message: Message, rng: Random) -> None:
     elif isinstance(value, str | bytes | int | float):
         try:
             setattr(message, name, _changed_scalar(value, rng))
-        except (ValueError, TypeError):  # the number does not fit the field
+        except ValueError, TypeError:  # the number does not fit the field
             message.ClearField(name)
     elif value:
         key = rng.choice(sorted(value) if hasattr(value, "keys") else range(len(value)))

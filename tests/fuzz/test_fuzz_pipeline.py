@@ -61,7 +61,7 @@ async def test_each_call_is_answered_once_or_the_stream_fails(
         for message in messages:
             await stream.write(message)
         await stream.done_writing()
-    except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+    except grpc.aio.AioRpcError, asyncio.InvalidStateError:
         write_failed = True  # the stream has ended; grpc's client may report that as INTERNAL
     try:
         while (raw := await stream.read()) is not grpc.aio.EOF:

@@ -416,7 +416,7 @@ def test_flush_after_a_snapshot_admits_no_replay_under_a_later_key(
     assert silent(tasks[1])
     for roles in ((Role.CURRENT, Role.NEXT), (Role.PREVIOUS, Role.CURRENT)):
         for host, other in (pair, pair[::-1]):
-            host.apply(desired(host, other, live=tuple(map(epoch, (2, 3), roles))))
+            host.apply(desired(host, other, live=tuple(map(epoch, (2, 3), roles, strict=True))))
     assert exchange(*tasks, task_ip(two)) == b"hello back"
 
 

@@ -88,8 +88,8 @@ def _nodes(node, statement):
 def _describe(before, after):
     """Return a change as `context «old → new» context`."""
     old, new = (_TOKEN.findall(" ".join(each.split())) for each in (before, after))
-    head = sum(takewhile(bool, map(eq, old, new)))
-    tail = sum(takewhile(bool, map(eq, reversed(old[head:]), reversed(new[head:]))))
+    head = sum(takewhile(bool, map(eq, old, new, strict=False)))
+    tail = sum(takewhile(bool, map(eq, reversed(old[head:]), reversed(new[head:]), strict=False)))
     removed, added = ("".join(each[head : len(each) - tail])[:70] for each in (old, new))
     return f"{''.join(old[:head][-12:])}«{removed} → {added}»{''.join(old[len(old) - tail :][:8])}".strip()
 

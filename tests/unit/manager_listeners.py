@@ -122,7 +122,7 @@ class Answers:
     async def RenewCertificate(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
 
-    async def Watch(self, request: Any, context: Any) -> AsyncGenerator[control_pb2.WatchEvent, None]:
+    async def Watch(self, request: Any, context: Any) -> AsyncGenerator[control_pb2.WatchEvent]:
         self._record_call()
         await context.send_initial_metadata(())
         yield control_pb2.WatchEvent(network=types.Network(name="first"))
@@ -130,7 +130,7 @@ class Answers:
 
     async def Session(
         self, requests: AsyncIterator[dispatcher_pb2.WorkerMessage], context: Any
-    ) -> AsyncGenerator[dispatcher_pb2.ManagerMessage, None]:
+    ) -> AsyncGenerator[dispatcher_pb2.ManagerMessage]:
         self._record_call()
         async for message in requests:
             hostname = message.hello.hostname or source_of(current_caller(), context)

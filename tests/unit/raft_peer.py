@@ -47,7 +47,7 @@ class Peer:
                 welcome = raft.RaftWelcome.FromString(await self.reader.readexactly(length))
                 welcome.ClearField("known")
                 return welcome
-        except (asyncio.IncompleteReadError, OSError):
+        except asyncio.IncompleteReadError, OSError:
             self.close()
             return None
 

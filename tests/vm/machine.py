@@ -89,7 +89,7 @@ class Machine:
         while time.monotonic() < deadline:
             try:
                 boot_id = self._execute("cat /proc/sys/kernel/random/boot_id", timeout_s=5).output
-            except (TimeoutError, ChildProcessError):
+            except TimeoutError, ChildProcessError:
                 continue  # the agent is not running, or was restarted
             if boot_id and boot_id != self._boot_id:
                 self._boot_id = boot_id

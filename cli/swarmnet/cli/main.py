@@ -221,7 +221,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         status: Any = cli.main(arguments, prog_name="swarmnet", standalone_mode=False)
         sys.stdout.flush()
         return status if isinstance(status, int) else 0
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         return INTERRUPTED
     except BrokenPipeError:
         _silence_stdout()

@@ -59,5 +59,5 @@ def diagnose(identity: Identity, address: str) -> str:
             with context.wrap_socket(connection) as secured:
                 theirs = x509.load_der_x509_certificate(secured.getpeercert(binary_form=True) or b"")
         return "" if is_anchored_directly(theirs, identity.root_pem) else _OTHER_ROOT
-    except (OSError, ValueError, InvalidArgument):
+    except OSError, ValueError, InvalidArgument:
         return ""

@@ -114,7 +114,7 @@ class Pipe:
             while (message := await self._outbox.take()) is not None:
                 await self._stream.write(message.SerializeToString())
             await self._stream.done_writing()
-        except (grpc.RpcError, asyncio.InvalidStateError):
+        except grpc.RpcError, asyncio.InvalidStateError:
             return  # the reader task gets the error
 
     async def _read(self) -> None:

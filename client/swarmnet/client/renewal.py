@@ -52,7 +52,7 @@ def _is_whole(identity: Identity) -> bool:
         parse_certificates(identity.root_pem)
         key = load_pem_private_key(identity.key_pem.reveal(), None)
         return key.public_key() == parse_certificates(identity.certificate_pem)[0].public_key()
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
 
 

@@ -21,7 +21,7 @@ def removed_and_added(before: Sequence[Item], after: Sequence[Item]) -> tuple[li
     >>> removed_and_added(("a", "b", "c", "d"), ("a", "c", "e", "d"))
     (['b'], ['e'])
     """
-    if before is after or (len(before) == len(after) and not any(map(is_not, before, after))):
+    if before is after or (len(before) == len(after) and not any(map(is_not, before, after, strict=True))):
         return [], []
     shortest = min(len(before), len(after))
     head = _first_difference(before, after, shortest)
@@ -39,13 +39,13 @@ def changed_keys(these: Mapping[Key, Item], others: Mapping[Key, Item]) -> list[
     """
     if these == others:
         return []
-    candidates = compress(these, map(is_not, these.values(), map(others.get, these)))
+    candidates = compress(these, map(is_not, these.values(), map(others.get, these), strict=True))
     return [key for key in candidates if these[key] != others.get(key)]
 
 
 def share_equal(these: dict[Key, Item], others: Mapping[Key, Item]) -> None:
     """Replace the values of `these` with the equal ones of `others`, so that later comparisons skip them."""
-    for key in list(compress(these, map(is_not, these.values(), map(others.get, these)))):
+    for key in list(compress(these, map(is_not, these.values(), map(others.get, these), strict=True))):
         if these[key] == others.get(key):
             these[key] = others[key]
 
@@ -79,7 +79,7 @@ class Index(Generic[Item, Key]):
 
 
 def _first_difference(these: Iterable[Item], others: Iterable[Item], limit: int) -> int:
-    return min(next(compress(count(), map(is_not, these, others)), limit), limit)
+    return min(next(compress(count(), map(is_not, these, others, strict=False)), limit), limit)
 
 
 def _only_in(these: Mapping[int, Item], others: Mapping[int, Item]) -> list[Item]:

@@ -165,7 +165,7 @@ class Experiment:
         while True:
             try:
                 return await manager.write(_PROBE, "-", f"{_PROBE}-{time.monotonic()}", _PROBE_S)
-            except (Refused, Unknown):
+            except Refused, Unknown:
                 await asyncio.sleep(0.02)
 
     async def _pause_clients(self) -> None:

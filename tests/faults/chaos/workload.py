@@ -102,7 +102,7 @@ class Client:
             seen = await manager.read(key, self._timeout_s())
         except Missing:
             self._done(key, Read(None), called)
-        except (Refused, Unknown):
+        except Refused, Unknown:
             self._notes.outcomes["read failed"] += 1
         else:
             self._note(key, seen)

@@ -62,9 +62,9 @@ async def _retry(call: Callable[[Any], Awaitable[object]], request: object) -> N
     while True:
         try:
             await call(request)
-        except (AlreadyExists, NotFound):
+        except AlreadyExists, NotFound:
             return  # done by an earlier attempt whose response was lost
-        except (DeadlineExceeded, OutcomeUnknown, Unavailable):
+        except DeadlineExceeded, OutcomeUnknown, Unavailable:
             await asyncio.sleep(_RETRY_S)
         else:
             return

@@ -92,10 +92,10 @@ class Objects(Actor):
                     [self.rng.choice(manager_sockets(self.lab))], timeout_s=_ATTEMPT_S
                 ) as api:
                     getattr(api, method)(request)
-            except (AlreadyExists, NotFound):
+            except AlreadyExists, NotFound:
                 if not attempt:  # otherwise an earlier attempt has done it
                     raise
-            except (DeadlineExceeded, OutcomeUnknown, Unavailable):
+            except DeadlineExceeded, OutcomeUnknown, Unavailable:
                 time.sleep(self.pause_s[1])
                 continue
             return

@@ -301,7 +301,7 @@ class Episode:
 
     def _mistakes(self, situation: Situation, probes: list[Probe]) -> list[str]:
         answers = self._probes.once(situation, probes)
-        return list(filter(None, map(situation.mistake, probes, answers)))
+        return list(filter(None, map(situation.mistake, probes, answers, strict=True)))
 
     def _store_problems(self, situation: Situation) -> Iterator[str]:
         records, state = self.store.read(), situation.state

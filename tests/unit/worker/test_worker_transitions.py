@@ -287,7 +287,7 @@ async def test_failed_start_in_store_mode_is_not_ready_and_can_be_repeated(fault
         try:
             with faults:
                 await worker.start()
-        except (OSError, SwarmnetError):
+        except OSError, SwarmnetError:
             assert (await worker.reading()).error == "starting"
         await stop(worker)
         for each in (host, faults.killed):

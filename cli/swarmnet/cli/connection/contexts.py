@@ -56,7 +56,7 @@ class Contexts:
             with open(f"{folder}/context.json", encoding="utf-8") as file:
                 stored = json.load(file)
             host, description = str(stored["Host"]), str(stored["Description"])
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             hint = "List contexts with `swarmnet context ls`, or add one with `swarmnet context create`."
             raise NotFound(f"context {name!r} does not exist", hint=hint) from None
         except (OSError, ValueError, KeyError, TypeError) as error:

@@ -42,7 +42,7 @@ async def swarm_network(gateway: Gateway, ref: str) -> types.Network | None:
         return None
     try:
         return await gateway.swarm.GetNetwork(control.GetRequest(ref=ref))
-    except (NotAManager, NotFound, Unavailable):
+    except NotAManager, NotFound, Unavailable:
         return None
 
 

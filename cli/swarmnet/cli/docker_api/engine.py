@@ -136,7 +136,7 @@ class Engine:
                 if response.status == HTTPStatus.LOOP_DETECTED:
                     raise self.loop_error()
                 yield response
-        except (ClientError, TimeoutError, OSError):
+        except ClientError, TimeoutError, OSError:
             raise self.unavailable_error() from None
 
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

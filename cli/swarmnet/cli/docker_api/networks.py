@@ -43,7 +43,7 @@ async def list_networks(request: web.Request) -> web.Response:
     local = await _local(gateway, request)
     try:
         networks = (await gateway.swarm.ListNetworks(control.ListRequest())).networks
-    except (NotAManager, Unavailable):
+    except NotAManager, Unavailable:
         if local is None:
             raise
         return json_response(local)
@@ -103,7 +103,7 @@ async def _find(gateway: Gateway, ref: str) -> types.Network | None:
     """Return a swarm network by name or ID, or None. Engine network names override ID prefixes."""
     try:
         network = await gateway.swarm.GetNetwork(control.GetRequest(ref=ref))
-    except (NotFound, NotAManager):
+    except NotFound, NotAManager:
         return None
     except Unavailable:
         if not await gateway.engine.has_network(ref):
@@ -168,7 +168,7 @@ async def prune_networks(request: web.Request) -> web.Response:
     local = await _prune_local(gateway, request)
     try:
         networks = (await gateway.swarm.ListNetworks(control.ListRequest())).networks
-    except (NotAManager, Unavailable):
+    except NotAManager, Unavailable:
         if local is None:
             raise
         return json_response({"NetworksDeleted": local or None})
@@ -202,7 +202,7 @@ async def _prune(gateway: Gateway, network: types.Network) -> bool:
     """Remove a network unless it is in use, and report whether it was removed."""
     try:
         await gateway.swarm.RemoveNetwork(control.GetRequest(ref=network.meta.id))
-    except (InUse, NotFound):
+    except InUse, NotFound:
         return False
     return True
 

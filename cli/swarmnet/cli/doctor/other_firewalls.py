@@ -214,5 +214,5 @@ def read_listing(*argv: str) -> str:
     """Return a listing command's output, or "" if the command is not installed or fails."""
     try:
         return subprocess.run(argv, capture_output=True, check=True, text=True, errors="replace").stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""

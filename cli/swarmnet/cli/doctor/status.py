@@ -41,7 +41,7 @@ def status(session: Session, *, wait: bool, wait_duration: str, format_: str) ->
             findings = _findings(session, waits=wait)
             if not is_degraded(findings) or not wait or time.monotonic() > until:
                 break
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             if not wait or time.monotonic() > until:
                 raise
         time.sleep(_POLL_INTERVAL_S)

@@ -66,7 +66,7 @@ class Daemon:
             process = self.process()
             command = (process / "cmdline").read_bytes()  # empty while the process starts or ends
             fields = (process / "stat").read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return "stopped"
         letter, threads = fields[0], int(fields[17])
         # The files and locks of a zombie stay open until its last thread has ended.

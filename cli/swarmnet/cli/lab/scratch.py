@@ -37,7 +37,7 @@ def _sweep(prefix: str) -> None:
     for path in parent().glob(f"{prefix}*"):
         try:
             lock = os.open(path / _LOCK, os.O_RDWR | os.O_CLOEXEC)
-        except (FileNotFoundError, NotADirectoryError, PermissionError):  # the last: another user's
+        except FileNotFoundError, NotADirectoryError, PermissionError:  # the last: another user's
             continue
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

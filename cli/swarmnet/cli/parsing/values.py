@@ -43,7 +43,7 @@ def parse_cpus(text: str) -> int:
     number, _, parts = text.partition("/")
     try:
         share = float(number) / int(parts or 1)
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         share = -1
     if not 0 <= share < 1e6:
         raise InvalidArgument(f"invalid number of CPUs {text!r}", hint="Write it as 0.5 or 2.")

@@ -119,6 +119,6 @@ def renew_at(chain_pem: bytes, point: float) -> datetime:
 def _issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError):
+    except InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError:
         return False
     return True

@@ -39,6 +39,6 @@ def is_renewal_signed_by(request: ca_pb2.RenewCertificateRequest, signing_key: b
 def _verifies(signing_key: bytes, signature: bytes, message: bytes) -> bool:
     try:
         Ed25519PublicKey.from_public_bytes(signing_key).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True

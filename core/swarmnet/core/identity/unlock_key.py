@@ -21,7 +21,7 @@ def parse_unlock_key(text: str) -> SecretBytes:
     encoded = text.strip().removeprefix(_PREFIX)
     try:
         raw = b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raw = b""
     if not text.strip().startswith(_PREFIX) or len(raw) != UNLOCK_KEY_BYTES:
         raise InvalidArgument(

@@ -227,7 +227,7 @@ def verify_claim(public: bytes, claim: Claim) -> bool:
 
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(claim.ed25519, claim.message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

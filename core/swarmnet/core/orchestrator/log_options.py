@@ -99,7 +99,7 @@ def _is_supported_regex(pattern: str) -> bool:
         return False
     try:
         re.compile(pattern)
-    except (re.error, OverflowError, RecursionError):
+    except re.error, OverflowError, RecursionError:
         return False
     return True
 

@@ -99,7 +99,7 @@ async def _resolve(host: str) -> list[str]:
         return [str(ip_address(host))]
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [str(each[4][0]) for each in found]
 
@@ -111,7 +111,7 @@ def load(state_dir: Path) -> Choice | None:
         return Choice(str(ip_address(saved["address"])), str(saved["interface"]), bool(saved["provisional"]))
     except OSError:
         return None
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         log.warning("ignoring the damaged record of this node's address", path=str(state_dir / FILE))
         return None
 

@@ -99,7 +99,7 @@ class SigningRequest:
         identity = Identity(certificate_pem.encode(), self.key, root_pem.encode())
         try:
             return identity if identity.fits() else None
-        except (ValueError, UnsupportedAlgorithm):
+        except ValueError, UnsupportedAlgorithm:
             return None
 
 

@@ -85,7 +85,7 @@ class IdentityFiles:
         """Finish a save that crashed while the current key was still in `node.key.next`."""
         try:
             in_use = self._with_key(_NEXT_KEY) is not None
-        except (OSError, ValueError):  # no valid identity exists that could be lost
+        except OSError, ValueError:  # no valid identity exists that could be lost
             return
         if in_use:
             (self.folder / _NEXT_KEY).replace(self.folder / _KEY)

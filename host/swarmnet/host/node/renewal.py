@@ -112,7 +112,7 @@ class Renewal:
         try:
             presented = await presented_certificate(address)
             known = is_anchored(presented, self.identity.root_pem)
-        except (Unavailable, ValueError):
+        except Unavailable, ValueError:
             return error
         if known and (problem := validity_problem(presented, self._now())):
             return Unauthenticated(

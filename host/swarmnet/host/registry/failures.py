@@ -41,7 +41,7 @@ def retry_after(headers: Mapping[str, str]) -> float:
             seconds = mktime_tz(until) - (mktime_tz(now) if now else time.time())
         else:
             seconds = float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(seconds, _MAX_RETRY_AFTER_S) if seconds > 0 else 0.0
 
@@ -58,7 +58,7 @@ def reason_in(body: bytes, secrets: Iterable[str]) -> str:
             document = json.loads(text)
             errors = document.get("errors") or [document]
             text = "; ".join(next(filter(None, map(each.get, keys)), "") for each in errors)
-        except (ValueError, TypeError, AttributeError, RecursionError):
+        except ValueError, TypeError, AttributeError, RecursionError:
             text = ""
     for secret in sorted(filter(None, secrets), key=len, reverse=True):
         text = text.replace(secret, "***")

@@ -28,7 +28,7 @@ def find() -> DockerSwarm | None:
             engine.sock.connect(str(ENGINE))
             engine.request("GET", "/info")
             info = json.load(engine.getresponse())
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return None
     return swarm_of(info) if isinstance(info, dict) else None
 

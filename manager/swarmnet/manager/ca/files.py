@@ -78,7 +78,7 @@ class ManagerFiles:
         while locked."""
         try:
             return subject_of(parse_certificates(self._identity.certificate.read_bytes())[0])
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
 
     def node_id(self) -> str:

@@ -105,5 +105,5 @@ def _load_root(root_pem: bytes, key_pem: SecretBytes) -> tuple[x509.Certificate,
 def _extension(root: x509.Certificate, kind: type[E]) -> E | None:
     try:
         return root.extensions.get_extension_for_class(kind).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return None

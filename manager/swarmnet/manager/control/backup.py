@@ -20,7 +20,7 @@ log = structlog.get_logger()
 class BackupHandlers(HandlerGroup):
     async def Backup(
         self, request: control.BackupRequest, context: object
-    ) -> AsyncGenerator[control.BackupPiece, None]:
+    ) -> AsyncGenerator[control.BackupPiece]:
         """Stream an encrypted snapshot of the state. Encoding and encryption run in a thread."""
         if len(request.key) != backup.KEY_BYTES or len(request.salt) != backup.SALT_BYTES:
             raise InvalidArgument(

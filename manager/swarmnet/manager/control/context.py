@@ -154,7 +154,7 @@ class HandlerGroup:
             first_applied(state, call, find(state))
         try:
             current = find(state)
-        except (NotFound, InvalidArgument):
+        except NotFound, InvalidArgument:
             current = None
         if current is not None and current.meta.version == first:
             return current

@@ -21,7 +21,7 @@ from swarmnet.manager.store import Subscription
 class EventHandlers(HandlerGroup):
     async def Events(
         self, request: control.EventsRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> AsyncGenerator[types.Event, None]:
+    ) -> AsyncGenerator[types.Event]:
         """Stream retained events, then new ones. Subscribing before reading the state avoids a gap."""
         last = request.after
         with self._store.subscribe(types.Event) as subscription:

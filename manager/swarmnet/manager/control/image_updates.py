@@ -124,7 +124,7 @@ def _set_image(spec: types.ServiceSpec, image: str) -> None:
             document["TaskTemplate"].get("Placement", {}).pop("Platforms", None)
             document.get("Labels", {}).update(labels)
             spec.as_given = json.dumps(document, separators=(",", ":")).encode()
-        except (ValueError, KeyError, TypeError, AttributeError):  # gRPC clients may store any bytes
+        except ValueError, KeyError, TypeError, AttributeError:  # gRPC clients may store any bytes
             spec.as_given = b""
 
 

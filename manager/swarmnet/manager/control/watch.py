@@ -25,7 +25,7 @@ _RESTART: Final = "List the objects again, then start a new watch."
 class WatchHandlers(HandlerGroup):
     async def Watch(
         self, request: control.WatchRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> AsyncGenerator[control.WatchEvent, None]:
+    ) -> AsyncGenerator[control.WatchEvent]:
         """Stream object changes. Initial metadata tells the client that the watch is active."""
         if unknown := [kind for kind in request.kinds if kind not in _KINDS]:
             raise InvalidArgument(

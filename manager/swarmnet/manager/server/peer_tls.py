@@ -42,7 +42,7 @@ class PeerSecurity:
         of this swarm."""
         try:
             subject = subject_of(x509.load_der_x509_certificate(certificate))
-        except (ValueError, Internal):
+        except ValueError, Internal:
             return None
         cluster_id = self._current().cluster_id
         return (

@@ -41,7 +41,7 @@ def check_reissue(
         certificate, *chain = parse_certificates(pem)
         subject = subject_of(certificate)
         is_proven = len(chain) <= 1 and certificate.public_key() == key and is_anchored(pem, roots)
-    except (ValueError, UnsupportedAlgorithm, Internal):
+    except ValueError, UnsupportedAlgorithm, Internal:
         is_proven = False
     if not is_proven or subject.role is not CallerRole.WORKER:
         raise Unauthenticated(

@@ -72,5 +72,5 @@ async def _leave_at(active: ActiveManager, leader: Member) -> None:
         try:
             stub = control_pb2_grpc.ControlStub(channel)
             await await_response(stub.RemoveNode(removal, timeout=LEAVE_S, metadata=operator), leader.address)
-        except (NotFound, Unauthenticated):  # Unauthenticated: the node was demoted meanwhile
+        except NotFound, Unauthenticated:  # Unauthenticated: the node was demoted meanwhile
             log.info("this node was already removed", node=active.node_id)

@@ -266,7 +266,7 @@ async def restore_swarm(
     change = revoke_credentials if keep_workers else revoke_credentials_and_workers
     try:
         restored = await asyncio.to_thread(_plan_restore, settings, backup, change)
-    except (FailedPrecondition, MemoryError):
+    except FailedPrecondition, MemoryError:
         raise
     except Exception as error:  # the store trusts its objects, so a bad one can fail in any way
         raise _unreadable(error) from None

@@ -29,7 +29,7 @@ def assignment(**blobs: bytes) -> NodeAssignment:
 
 
 async def received(
-    opener: Opener, messages: AsyncGenerator[dispatcher.ManagerMessage, None]
+    opener: Opener, messages: AsyncGenerator[dispatcher.ManagerMessage]
 ) -> tuple[int, dispatcher.Assignment]:
     """Return the number of blobs that precede the next assignment, and that assignment."""
     ahead = 0

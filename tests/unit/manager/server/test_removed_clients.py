@@ -41,7 +41,7 @@ class Streaming(Answers):
         self.sent = asyncio.Semaphore(0)
         self.ended = asyncio.Event()
 
-    async def Watch(self, request: Any, context: Any) -> AsyncGenerator[control_pb2.WatchEvent, None]:
+    async def Watch(self, request: Any, context: Any) -> AsyncGenerator[control_pb2.WatchEvent]:
         await context.send_initial_metadata(())
         try:
             for _ in range(FULL if request.after else 1):

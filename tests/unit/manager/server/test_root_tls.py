@@ -94,7 +94,7 @@ async def raft_works(server: Identity, client: Identity) -> bool:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, server_hostname=SERVER)
         received = await reader.read()
         writer.close()
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return False
     finally:
         listening.close()

@@ -74,6 +74,6 @@ def _load(state_dir: Path, given: str) -> str:
         return str(ip_address(saved["address"])) if saved["given"] == given else given
     except OSError:
         return given
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         log.warning("ignoring the damaged record of this node's address", path=str(state_dir / _FILE))
         return given

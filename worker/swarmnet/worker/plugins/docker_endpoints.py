@@ -193,7 +193,7 @@ class Endpoints:
                 return str((await self._engine.containers.container(container_id).show())["State"]["Status"])
         except DockerError as error:
             return "locked" if error.status == NO_ENGINE else "removed"
-        except (ClientError, TimeoutError):
+        except ClientError, TimeoutError:
             return "locked"
 
     def _leases(self) -> list[Lease]:

@@ -49,7 +49,7 @@ class Restarts:
                 self._wake.clear()
                 try:
                     is_done = await self._restart()
-                except (DockerError, ClientError, TimeoutError, ValueError):
+                except DockerError, ClientError, TimeoutError, ValueError:
                     break  # the driver calls `wake` when the engine returns
                 if is_done and (attempt >= len(_DELAYS_S) or self._wake.is_set()):
                     break

@@ -132,7 +132,7 @@ async def _join(call: Any, session_id: str, address: str) -> None:
                 raise Unavailable(f"the manager at {address} closed the exec session", hint="Try again.")
     except grpc.aio.AioRpcError as error:
         raise translate_rpc_error(error, address) from None
-    except (TimeoutError, asyncio.InvalidStateError):
+    except TimeoutError, asyncio.InvalidStateError:
         raise Unavailable(f"the manager at {address} does not answer", hint="Try again.") from None
 
 
@@ -229,7 +229,7 @@ class _Relay:
             if self._has_reader:
                 try:
                     await self._call.write(output)
-                except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                except grpc.aio.AioRpcError, asyncio.InvalidStateError:
                     self._has_reader = False
                 else:
                     return

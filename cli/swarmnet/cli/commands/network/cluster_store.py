@@ -139,7 +139,7 @@ def _read(file: TextIO, ref: str) -> Mapping[str, Any]:
 
     try:
         matches = [each for each in json.load(file) if ref in (each["Name"], each["Id"])]
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise InvalidArgument(
             f"{file.name} is not the output of `swarmnet network inspect`", hint="Expected a JSON array."
         ) from None

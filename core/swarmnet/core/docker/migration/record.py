@@ -45,7 +45,7 @@ def record_of(spec: types.ServiceSpec) -> Record | None:
     try:
         record = Record(**json.loads(spec.labels[LABEL]))
         return replace(record, homes=[(slot, host) for slot, host in record.homes])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise FailedPrecondition(
             f"the label {LABEL} of service {spec.name} is damaged",
             hint="Remove the label, and give the service its replicas, constraints and ports again.",

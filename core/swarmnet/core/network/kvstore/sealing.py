@@ -90,7 +90,7 @@ def unseal(keys: Sequence[SecretBytes], stored: shared.SharedKeys) -> dict[int, 
     for key in keys:
         try:
             plain = _cipher(key, scope).decrypt(nonce, rest, stored.scope)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             continue
         return dict(store.ScopeSecrets.FromString(plain).secrets)
     raise FailedPrecondition(

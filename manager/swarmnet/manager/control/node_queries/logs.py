@@ -31,7 +31,7 @@ _PIECE_BYTES: Final = 1 << 20
 class LogHandlers(HandlerGroup):
     async def ServiceLogs(
         self, request: control.ServiceLogsRequest, context: grpc.aio.ServicerContext[Any, Any]
-    ) -> AsyncGenerator[control.ServiceLogsPiece, None]:
+    ) -> AsyncGenerator[control.ServiceLogsPiece]:
         refs = [] if request.all else [self._resolve_ref(each) for each in request.refs or [request.ref]]
         await context.send_initial_metadata(())
         poller = _Poller(self._context.ask, _TIMEOUT_S if request.follow else None)
@@ -44,7 +44,7 @@ class LogHandlers(HandlerGroup):
 
     async def _pieces(
         self, request: control.ServiceLogsRequest, refs: Sequence[str], poller: _Poller
-    ) -> AsyncGenerator[control.ServiceLogsPiece, None]:
+    ) -> AsyncGenerator[control.ServiceLogsPiece]:
         cursors = LogCursors(request, secrets.token_hex(8))
         while True:
             version = self._store.state.table_version(types.Task)
@@ -116,7 +116,7 @@ class _Poller:
 
     async def answers(
         self, questions: Mapping[str, dispatcher.Question]
-    ) -> AsyncGenerator[tuple[str, dispatcher.Answer], None]:
+    ) -> AsyncGenerator[tuple[str, dispatcher.Answer]]:
         """Send each node its query, and yield (node ID, response) pairs as they arrive."""
         busy = set(self._pending.values())
         waiting = iter([each for each in questions.items() if each[0] not in busy])

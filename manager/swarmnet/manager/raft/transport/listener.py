@@ -59,7 +59,7 @@ class Listener:
     def _accept(self) -> None:
         try:
             accepted, (address, *_) = self._socket.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        except BlockingIOError, InterruptedError, ConnectionAbortedError:
             return
         except OSError as error:
             log.warning("cannot accept a Raft connection", error=str(error))

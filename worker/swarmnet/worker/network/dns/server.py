@@ -202,7 +202,7 @@ class Server:
             return
         try:
             sock, _ = self._tcp.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         except OSError:  # out of descriptors or memory
             self._pause(_WINDOW_S, "connections")

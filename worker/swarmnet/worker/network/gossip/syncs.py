@@ -58,7 +58,7 @@ class Listener:
     def _accept(self) -> None:
         try:
             connection, (host, *_) = self._socket.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        except BlockingIOError, InterruptedError, ConnectionAbortedError:
             return  # the client has already disconnected
         except OSError:
             self._counters["refused_connections"] += 1
@@ -82,7 +82,7 @@ class Listener:
                 await asyncio.get_running_loop().sock_sendall(connection, challenge)
                 if (reply := self._answer(await _read(connection), challenge)) is not None:
                     await _write(connection, reply)
-        except (OSError, EOFError, TimeoutError):
+        except OSError, EOFError, TimeoutError:
             self._counters["dropped_connections"] += 1
         finally:
             connection.close()

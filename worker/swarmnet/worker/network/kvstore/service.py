@@ -81,7 +81,7 @@ class StoreModeService:
             await self._keyring.create_keys(network_id)
         try:
             await self._registry.change_networks(add)
-        except (Unavailable, OutcomeUnknown):  # the network may exist, so keep its keys
+        except Unavailable, OutcomeUnknown:  # the network may exist, so keep its keys
             raise
         except SwarmnetError:
             if encrypted and not (existing is not None and existing.encrypted):

@@ -320,7 +320,7 @@ def _set_route_localnet(enabled: bool) -> None:
 def _load(memory: Path) -> tuple[PortForward, ...]:
     try:
         return tuple(PortForward(*each) for each in json.loads(memory.read_bytes()))
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return ()
 
 

@@ -17,7 +17,7 @@ class LastSubnets:
         self._file = file
         try:
             self.subnets = parse_subnets(file.read_text().split())
-        except (OSError, ValueError, InvalidArgument):
+        except OSError, ValueError, InvalidArgument:
             self.subnets = ()
         self._writer = BackgroundWriter(self._write, self.subnets)
 

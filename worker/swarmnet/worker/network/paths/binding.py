@@ -87,5 +87,5 @@ def _load(file: Path) -> tuple[dict[str, Source], list[str]]:
     try:
         peers, bound = json.loads(file.read_bytes())
         return {name: Source(each) for name, each in peers.items()}, list(map(str, bound))
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return {}, []

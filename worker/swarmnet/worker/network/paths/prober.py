@@ -416,5 +416,5 @@ def _load(file: pathlib.Path) -> tuple[int, dict[str, Findings], list[str]]:
         mtu, saved, names = json.loads(file.read_bytes())
         results = {name: Findings(Fallback(first), *map(int, rest)) for name, (first, *rest) in saved.items()}
         return int(mtu), results, list(map(str, names))
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return 0, {}, []

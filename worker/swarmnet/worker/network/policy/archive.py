@@ -145,7 +145,7 @@ class FlowArchive:
         if scope not in self._loaded:
             try:
                 self._loaded[scope] = decode(self._path(scope).read_bytes())
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 self._loaded[scope] = FlowHistory()
             except (OSError, ValueError) as error:
                 log.warning("cannot read saved flows", path=str(self._path(scope)), reason=str(error))

@@ -122,7 +122,7 @@ class EgressEnforcer:
                     task.table, task.link_index = EgressTable(names.policy, names.link, names.pairs()), index
                 self._tasks[task.name] = task
                 self._trim_later(task)
-            except (OSError, ValueError, TypeError, InvalidArgument):
+            except OSError, ValueError, TypeError, InvalidArgument:
                 path.unlink(missing_ok=True)
 
     def release(self, wanted: Iterable[DesiredSandbox]) -> None:

@@ -21,6 +21,6 @@ async def ask_data_root(url: str) -> Path | None:
                 root = (await untyped(engine.system).info()).get("DockerRootDir")
         finally:
             await engine.close()
-    except (DockerError, ClientError, OSError, ValueError):
+    except DockerError, ClientError, OSError, ValueError:
         return None
     return Path(root) if root else None

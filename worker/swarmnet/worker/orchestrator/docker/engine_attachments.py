@@ -38,6 +38,6 @@ async def wait_until_removed(engine: Docker, task_id: str) -> None:
                         await containers[0].wait(condition="removed")
             elif appeared or clock() > deadline:
                 return
-        except (DockerError, ClientError, ValueError):  # the engine is unreachable or disconnected
+        except DockerError, ClientError, ValueError:  # the engine is unreachable or disconnected
             deadline = clock() + _APPEAR_TIMEOUT_S
         await asyncio.sleep(_POLL_S)

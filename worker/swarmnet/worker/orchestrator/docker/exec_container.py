@@ -69,7 +69,7 @@ class ExecContainer:
         for _ in range(_RESIZE_TRIES):
             try:
                 await self._exec.resize(h=size.rows, w=size.columns)
-            except (DockerError, ClientError):
+            except DockerError, ClientError:
                 await asyncio.sleep(_RESIZE_PAUSE_S)
             else:
                 return

@@ -49,7 +49,7 @@ def _child(folder: Entry, name: str) -> Entry:
     for path in (each / name for each in folder):
         try:
             mode = path.lstat().st_mode
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         if stat.S_ISDIR(mode) or not (found or stat.S_ISCHR(mode)):  # a character device is a whiteout
             found.append(path)
