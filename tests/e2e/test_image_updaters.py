@@ -1,6 +1,5 @@
-"""Credentials from `--update-images` against real managers, also those of release 0.5.0."""
+"""Credentials from `--update-images` against real managers."""
 
-import asyncio
 import json
 import pkgutil
 import shlex
@@ -10,29 +9,22 @@ from importlib import import_module
 
 import grpc
 import pytest
-from bench.previous_release import install_release
 from google.protobuf.descriptor_pb2 import MethodOptions
 from tests.e2e.cli import run_cli
 from tests.e2e.labs import SWARMNET, Swarm
-from tests.e2e.manager_process import eventually as poll
 from tests.e2e.manager_process import managers
 from tests.support.registries import Storage, busybox, serving
 from tests.support.timeouts import TIMEOUT_S
-from tests.support.waiting import eventually
 from tests.unit.image_layouts import packed
 
 from swarmnet.api import v1
-from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.commands.service.command import update
 from swarmnet.cli.connection.channels import open_channel
 from swarmnet.cli.connection.endpoint import credentials_in, parse_endpoints
 from swarmnet.client.client import Client, Identity
-from swarmnet.core.compat.version import V0_5
 from swarmnet.core.errors import InvalidArgument, PermissionDenied
 from swarmnet.core.ids import STACK_LABEL
-from swarmnet.host.node.channel import bootstrap_channel
-from swarmnet.host.node.identity import make_request
 from swarmnet.lab import running
 
 pytestmark = pytest.mark.timeout(900)
@@ -150,46 +142,6 @@ async def test_credentials_update_an_image_and_write_nothing_else(tmp_path, app)
         assert "KEY=hunter2" in ok(as_root(leader, "service inspect web"))
         ok(as_root(leader, "swarm credentials rm ci"))
         assert "no longer" in refusal(ci(f"service update -d --image {app}:1 web"))
-
-
-async def test_managers_of_0_5_refuse_every_write(tmp_path, app):
-    program, folder = install_release("0.5.0").with_name("swarmnet-manager"), tmp_path / "ci"
-
-    async def downgrade(manager):
-        await manager.stop()
-        manager.process = await asyncio.create_subprocess_exec(program, *manager.arguments())
-        await poll(manager.info)
-
-    async with managers(tmp_path, 2) as (leader, follower):
-        await downgrade(leader)
-        await leader.init()
-        create_service(leader, app)
-        assert "before 0.6.0" in refusal(as_root(leader, f"{CREATE} {folder}"))
-        assert (folder.exists(), ok(as_root(leader, "swarm credentials ls -q"))) == (False, "")
-        # An old worker keeps the cluster version low, so the manager can return to 0.5.0.
-        tokens = await leader.tokens()
-        worker = ca_pb2.IssueCertificateRequest(
-            token=tokens.worker, csr_pem=make_request().pem, hostname="w1", cluster_version=V0_5
-        )
-        root = (leader.folder / "state/certificates/root.pem").read_bytes()
-        async with bootstrap_channel(root, leader.bootstrap) as channel:
-            await ca_pb2_grpc.BootstrapStub(channel).IssueCertificate(worker, timeout=TIMEOUT_S)
-        await leader.stop()
-        await leader.start()
-        eventually(
-            lambda: as_root(leader, f"{CREATE} {folder}").status == 0, "the manager's release is known"
-        )
-        ok(as_client(leader, folder, f"service update -d --image {app}:2 web"))
-
-        await downgrade(leader)
-        await poll(leader.nodes)
-        await follower.join(tokens.manager, leader.bootstrap)
-        assert await admitted_writes(leader, folder) == FOR_READERS
-        command = f"service update -d --image {app}:1 web"
-        assert "0.6.0" in refusal(as_client(leader, folder, command))
-        # Every call is refused, but the new follower can say why only once it has applied the log.
-        eventually(lambda: "0.6.0" in refusal(as_client(follower, folder, command)), "it names the release")
-        assert ok(as_client(leader, folder, "service ls --format {{.Image}}")) == f"{app}:2\n"
 
 
 def test_exit_status_is_the_result_of_the_rollout(tmp_path):

@@ -82,7 +82,7 @@ class FakeSwarm(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(answer, decode, lambda answer: answer.SerializeToString())
 
     def _dialogue(self, decode: Any) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Return the handler for a bidirectional stream, or None to act like a 0.1.0 manager."""
+        """Return the handler for a bidirectional stream, or None if the test has set none."""
         if self.dialogue is None:
             return None
         return grpc.stream_stream_rpc_method_handler(

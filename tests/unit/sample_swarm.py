@@ -16,6 +16,7 @@ from swarmnet.api.v1.flows_pb2 import VERDICT_DENIED, Flow
 from swarmnet.api.v1.images_pb2 import Image
 from swarmnet.api.v1.usage_pb2 import TaskUsage
 from swarmnet.api.v1.volumes_pb2 import Volume
+from swarmnet.core.compat.version import V0_9
 from swarmnet.core.errors import NotFound
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.text.timestamps import duration, stamp
@@ -38,6 +39,7 @@ def meta(id_: str, age_s: int = 7200) -> types.Meta:
 def _node(id_: str, manager_status: str = "", **fields: Any) -> control.NodeView:
     role = types.ROLE_MANAGER if manager_status else types.ROLE_WORKER
     capabilities = types.NodeCapabilities(esp=True, images=["host"], executors=["process"], kernel="6.1.0")
+    capabilities.cluster_version = V0_9
     described = {
         "state": types.NODE_STATE_READY,
         "capabilities": capabilities,
@@ -287,7 +289,7 @@ def _by_ref(kind: str, found: Iterable[tuple[str, str, Message]]) -> Callable[[A
 
 def answers() -> Mapping[str, list[Any]]:
     """Return the scripted responses for `FakeSwarm.answers`."""
-    cluster = types.Cluster(meta=meta(CLUSTER))
+    cluster = types.Cluster(meta=meta(CLUSTER), cluster_version=V0_9)
     return {
         "GetCluster": [control.GetClusterResponse(cluster=cluster, leader_id=M1, managers=2, nodes=4)],
         "ListNodes": [control.ListNodesResponse(nodes=NODES)],
@@ -311,6 +313,7 @@ def answers() -> Mapping[str, list[Any]]:
         "ListSecrets": [control.ListSecretsResponse(secrets=SECRETS)],
         "GetSecret": [_by_ref("secret", [(s.meta.id, s.name, s) for s in SECRETS])],
         "ListClients": [control.ListClientsResponse(clients=CLIENTS)],
+        "ListEvents": [control.ListEventsResponse()],
         "ListKeys": [control.ListKeysResponse(keys=_keys())],
         "GetEncryption": [_encryption()],
         "VerifyEncryption": [_verified()],

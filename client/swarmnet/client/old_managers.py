@@ -19,14 +19,10 @@ def needed_feature(request: Message) -> Feature | None:
         specs = [request.spec]
     elif isinstance(request, control.CheckChangesRequest):
         specs = [spec for e in request.changes for spec in (e.create_service.spec, e.update_service.spec)]
-    has_subpath = any(mount.volume_subpath for spec in specs for mount in spec.mounts)
-    for spec in specs:
-        if has_subpath or spec.stateful or spec.addresses:
-            from swarmnet.core.compat.features import Feature  # deferred for start-up time
+    if any(mount.volume_subpath for spec in specs for mount in spec.mounts):
+        from swarmnet.core.compat.features import Feature  # deferred for start-up time
 
-            if has_subpath:
-                return Feature.VOLUME_SUBPATHS
-            return Feature.STATEFUL if spec.stateful else Feature.FIXED_ADDRESSES
+        return Feature.VOLUME_SUBPATHS
     return None
 
 

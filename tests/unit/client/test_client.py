@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -415,34 +414,6 @@ def test_explicit_page_size_returns_a_single_page() -> None:
 
     page = Paged(["unix:x"]).ListNetworks(control.ListRequest(page_size=2))
     assert page == control.ListNetworksResponse(next_page_token="more")
-
-
-@pytest.mark.parametrize(
-    ("module", "old", "new"),
-    [
-        ("control", "Asking", "AsyncInvoker"),
-        ("control", "Waiting", "BlockingInvoker"),
-        ("control", "Dialogue", "BidiStream"),
-        ("failures", "Ended", "RpcFailure"),
-        ("failures", "why", "translate_error"),
-        ("nearest", "first_in_reach", "first_reachable"),
-        ("tries", "UNDONE", "NOT_APPLIED"),
-        ("tries", "PASSING", "TRANSIENT"),
-        ("tries", "Tries", "RetryState"),
-    ],
-)
-def test_names_from_earlier_releases_are_aliases(module: str, old: str, new: str) -> None:
-    names = vars(import_module(f"swarmnet.client.{module}"))
-    assert names[old] is names[new]
-
-
-def test_place_keeps_its_released_interface() -> None:
-    place = tries.Place([], after=0, patience_s=1.0, now=0.0)
-    place.told(control.WatchEvent(index=7), now=5.0)
-    assert place.request.after == 7
-    assert place.pause_after(Unavailable("down"), 5.5) > 0
-    with pytest.raises(Unavailable):
-        place.pause_after(Unavailable("down"), 6.5)
 
 
 def test_watch_resumes_however_long_it_was_idle() -> None:

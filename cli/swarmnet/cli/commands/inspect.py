@@ -79,7 +79,7 @@ def _find(session: Session, ref: str) -> Document:
             document = look_up(session, ref)
         except (NotFound, InvalidArgument) as error:
             errors.append(error)
-        except NotAManager:  # also from a cluster store or 0.1.0, which lack some kinds of objects
+        except NotAManager:  # also from a cluster store, which lacks some kinds of objects
             if not errors and not similar:
                 raise
         else:

@@ -16,7 +16,6 @@ def manager_ref(session: Session, ref: str) -> str:
     if ref != SELF:
         return ref
     try:
-        # Up to 0.3.0, NodeView.self marks the leader, which may be another host.
         return session.manager.GetRaftStatus(control.GetRaftStatusRequest()).node_id
     except NotAManager as error:
         if not error.is_store_mode:

@@ -137,7 +137,7 @@ def _worker_without_manager(session: Session) -> NodeTasks | None:
         return None
     try:
         own = NodeTasks(Daemon("worker", worker))
-    except FailedPrecondition:  # in no swarm, or of an older release
+    except FailedPrecondition:  # in no swarm
         return None
     if own.host.has_manager and absence is not None:
         raise unreachable(str(manager), absence)

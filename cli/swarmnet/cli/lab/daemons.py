@@ -101,7 +101,7 @@ class Daemon:
             new.touch(mode=0o600)
             new.write_text(json.dumps([argv, environment]))
             new.replace(self.last_start)
-            if self._has_store():
+            if self.kind == "worker":
                 folder = HOSTS / self.host.name
                 environment = environment | {"NOTIFY_SOCKET": str(folder / descriptor_store.SOCKET)}
                 if init_requests.ask(self.lab, [self.host], "has-kept-sockets"):
@@ -132,7 +132,7 @@ class Daemon:
         self._signal(number)
         self._signal(signal.SIGCONT)
         self._wait(lambda: self.state() == "stopped", "end")
-        if self._has_store():  # the store closes the sockets that it does not keep before it answers
+        if self.kind == "worker":  # the store closes the sockets that it does not keep before it answers
             init_requests.ask(self.lab, [self.host], "has-kept-sockets")
 
     def pause(self) -> None:
@@ -151,10 +151,6 @@ class Daemon:
     @property
     def last_start(self) -> Path:
         return self.lab.host_folder(self.host) / f"{self.kind}.json"
-
-    def _has_store(self) -> bool:
-        """Report whether the daemon has a descriptor store. Labs of releases up to 0.5.0 have none."""
-        return self.kind == "worker" and (self.lab.host_folder(self.host) / descriptor_store.SOCKET).exists()
 
     def process(self) -> Path:
         """Return the /proc directory of the daemon's last process."""

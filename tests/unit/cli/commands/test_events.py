@@ -49,6 +49,7 @@ def host(
 
 def with_events(host: Host, *events: object) -> FakeSwarm:
     fake = host.manager()
+    fake.answers["ListEvents"] = [control.ListEventsResponse()]
     for event in events:
         fake.events.put(event)
     return fake

@@ -11,9 +11,8 @@ from tests.unit.control_api import make_swarm
 from tests.unit.docker_gateway import serving
 from tests.unit.fake_swarm import make_host
 
-from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT, V0_5
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import AlreadyExists
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.network.allocator import claim_address
@@ -190,22 +189,6 @@ def test_stack_with_an_unusable_ipv6_address_deploys_again(host):
     for _ in range(2):
         result = deploy(host, db="10.9.0.53", ipv6="fd00::53")
         assert (result.status, shown(host, "app_db")) == (0, "10.9.0.53")
-
-
-def test_stack_deploys_before_and_after_an_upgrade(host, swarm):
-    wanted = {"a": "10.9.0.3", "b": "10.9.0.2"}
-    local.set_version(swarm.state, V0_5)
-    assert "needs release 0.6.0" in deploy(host, **wanted).err
-    local.set_version(swarm.state, CURRENT)
-    result = deploy(host, **wanted)
-    assert "in use by the virtual IP of service app_a" in result.err
-    assert (result.status, shown(host, "app_a"), shown(host, "app_b")) == (0, "10.9.0.3", None)
-
-
-def test_address_is_not_sent_to_a_manager_that_would_ignore_it(host, swarm):
-    local.set_version(swarm.state, V0_5)
-    host.fake.answers["CreateService"] = [control.CreateServiceResponse(id="accepted")]
-    assert "needs release 0.6.0" in create(host).err
 
 
 async def test_docker_clients_keep_the_address_until_they_remove_its_network(host, swarm):

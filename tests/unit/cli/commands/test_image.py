@@ -149,12 +149,6 @@ def test_prune_sums_up_the_nodes_and_fails_for_a_silent_one(host: Host) -> None:
     assert "Deleted: loaded" in host.swarmnet("image", "prune", "-af").out
 
 
-def test_prune_fails_if_the_local_worker_ignores_it(host: Host) -> None:
-    worker(host)
-    done = host.swarmnet("image", "prune")
-    assert (done.status, "older than 0.4.0" in done.err) == (1, True)
-
-
 def test_ls_selects_by_reference(host: Host) -> None:
     names = ["web@sha256:00", "web:2", "webapp:2", "hub:5000/web"]
     images = [Image(name=each) for each in names]

@@ -3,9 +3,7 @@
 import pytest
 from tests.support.timeouts import NEVER_S
 
-from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_4, V0_5
 
 
 def network(phase, **awaited):
@@ -18,7 +16,6 @@ def manager(host, monkeypatch):
     for name in ("_POLL_S", "_QUIET_S"):
         monkeypatch.setattr(f"swarmnet.cli.commands.network.encrypting.{name}", 0)
     made = host.manager()
-    made.answers["GetCluster"] = [control.GetClusterResponse(cluster={"cluster_version": V0_5})]
     made.answers["UpdateNetwork"] = [network("PREPARE")]
     return made
 
@@ -63,11 +60,6 @@ def test_detach_does_not_wait(host, manager):
     assert [each.encrypted for each in manager.requests["UpdateNetwork"]] == [True]
 
 
-@pytest.mark.parametrize(
-    ("version", "more", "message"),
-    [(V0_4, (), "needs release 0.5.0"), (V0_5, ("-o", "lanes=2"), "cannot change the option lanes")],
-)
-def test_nothing_is_sent_that_would_be_ignored(host, manager, version, more, message):
-    manager.answers["GetCluster"] = [control.GetClusterResponse(cluster={"cluster_version": version})]
-    result = encrypt(host, *more)
+def test_nothing_is_sent_that_would_be_ignored(host, manager):
+    result, message = encrypt(host, "-o", "lanes=2"), "cannot change the option lanes"
     assert (result.status, message in result.err, manager.requests["UpdateNetwork"]) == (1, True, [])

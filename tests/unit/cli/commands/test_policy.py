@@ -14,7 +14,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network.rules import policy
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 
@@ -23,7 +23,7 @@ from swarmnet.manager.orchestrator.scheduler import Scheduler
 def swarm():
     """Return a swarm with `web` and `db` on the network `front`, and a task of `db` on each worker."""
     store = make_swarm()
-    local.set_version(store.state, V0_3)
+    local.set_version(store.state, CURRENT)
     db = local.service("db", 2, ["net-front"])
     local.put(store.state, db)
     for number in (1, 2):
@@ -131,9 +131,6 @@ def test_policy_is_refused_where_it_would_be_ignored(run, swarm):
     assert "off, learn, enforce" in run("network create -o policy=deny other", 1).err
     local.edit(swarm.state, types.Node, "node-w1", lambda n: n.capabilities.ClearField("features"))
     assert "w1 is on network front and cannot enforce" in run("network update --policy enforce front", 1).err
-    local.set_version(swarm.state, V0_2)
-    assert "0.3.0" in run("network create -o policy=enforce other", 1).err
-    assert "0.3.0" in run("service update -d --allow-from-add web db", 1).err
 
 
 def test_node_that_cannot_enforce_gets_no_task(run, swarm):

@@ -5,7 +5,6 @@ from tests.unit import local_raft as local
 from tests.unit.cli.commands import test_policy
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.ids import STACK_LABEL
 
 answers, run, swarm = test_policy.answers, test_policy.run, test_policy.swarm
@@ -13,7 +12,6 @@ answers, run, swarm = test_policy.answers, test_policy.run, test_policy.swarm
 
 @pytest.fixture(autouse=True)
 def _current_workers(swarm):
-    local.set_version(swarm.state, V0_4)
     for number in (1, 2):
         added = types.Node(address=f"192.0.2.{number}:7946", capabilities={"features": ["egress-policy"]})
         local.edit(swarm.state, types.Node, f"node-w{number}", lambda n, added=added: n.MergeFrom(added))
@@ -60,10 +58,6 @@ def test_egress_mode_is_the_services_own_and_outlasts_its_last_rule(run, swarm):
 def test_new_rules_are_refused_where_they_would_be_ignored(run, swarm):
     local.edit(swarm.state, types.Node, "node-w1", lambda n: n.capabilities.ClearField("features"))
     assert "w1 runs service db and cannot" in run("service update -d --allow-to-add a.org db", 1).err
-    local.set_version(swarm.state, V0_3)
-    for option in ("--allow-to-add a.org", "--egress-policy learn", "--allow-from-add shop_*"):
-        assert "0.4.0" in run(f"service update -d {option} db", 1).err
-    assert "0.4.0" in run("network create --attachable -o allow-from=shop_* other", 1).err
 
 
 def test_stack_source_selects_by_label(run):

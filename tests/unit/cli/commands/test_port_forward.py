@@ -11,20 +11,18 @@ import pytest
 from tests.support.waiting import until
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
 from tests.unit.fake_swarm import make_host
-from tests.unit.local_raft import put
+from tests.unit.local_raft import put, set_version
 from tests.unit.manager.dispatcher.test_exec_sessions import Swarm
 from tests.unit.manager.server.test_api_forward import pair
 from tests.unit.manager_listeners import AS_CLIENT, WORKER
 
-from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecSpec, Segment
 from swarmnet.cli.commands import port_forward_listener
 from swarmnet.client.client import Client, Identity
-from swarmnet.core.compat.version import V0_5, V0_6
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import (
-    FailedPrecondition,
     InvalidArgument,
     NotFound,
     SwarmnetError,
@@ -51,19 +49,13 @@ class Path(Swarm):
         self.sockets, self.store = sockets, make_swarm()
         self.api = make_api(self.store, FakeManagers(), open_exec=self.sessions.talk)
         pair.leader.answers.ExecSession = self.api.ExecSession
-        self.set_version(V0_6)
+        set_version(self.store.state, CURRENT)
         self.put_task("first", 1)
         self.server = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.server.setblocking(False)
         self.port, self.local = self.server.getsockname()[1], 0
         self.lines, self.errors, self.tasks = [], [], []
         self.queries = self.most_queries = 0
-
-    def set_version(self, version):
-        cluster = types.Cluster()
-        cluster.CopyFrom(self.store.state.cluster())
-        cluster.cluster_version = version
-        put(self.store.state, cluster)
 
     def put_task(self, id_, slot, desired=types.TASK_STATE_RUNNING):
         task = types.Task(meta=types.Meta(id=id_), service_id="svc-web", slot=slot, node_id=WORKER)
@@ -309,21 +301,18 @@ async def test_refused_sessions_reach_no_worker(path):
     ):
         with pytest.raises(error):
             await path.session(**{"ref": "web", "port": path.port, **fields})
-    path.set_version(V0_5)
-    with pytest.raises(FailedPrecondition, match="or later on every node"):
-        await path.session(ref="web", port=path.port)
     assert (path.tasks, path.events()) == ([], [])
 
 
-def test_command_refuses_bad_ports_older_swarms_and_a_taken_port(host):
+def test_command_refuses_bad_ports_and_a_taken_port(host):
     fake = host.manager()
     for ports in ("0", "65536", "65536:80", "53/udp", "0.0.0.0:80:80"):
         assert "invalid port" in host.swarmnet("port-forward", "db", ports).err
     fake.dialogue = lambda requests, context: iter(())
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        for version, message in ((V0_5, "0.6.0 or later on every node"), (V0_6, "Address already in use")):
-            fake.answers["GetCluster"] = [control.GetClusterResponse(cluster={"cluster_version": version})]
-            assert message in host.swarmnet("port-forward", "db", str(taken.getsockname()[1])).err
+        assert (
+            "Address already in use" in host.swarmnet("port-forward", "db", str(taken.getsockname()[1])).err
+        )
 
 
 async def test_revoked_credentials_end_the_listener(path, monkeypatch):

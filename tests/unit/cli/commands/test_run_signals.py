@@ -57,9 +57,9 @@ def test_one_sigterm_ends_run_after_the_grace_period(started):
     assert b"still runs 1 s after SIGTERM" in run.stderr.read()
 
 
-def test_signal_ends_run_if_the_worker_is_older(started):
+def test_signal_ends_run_if_the_worker_cannot_forward_it(started):
     worker, run = started
-    worker.answers["Signal"] = [grpc.StatusCode.UNIMPLEMENTED]
+    worker.answers["Signal"] = [grpc.StatusCode.INTERNAL]
     run.terminate()
     assert run.wait(TIMEOUT_S) == -signal.SIGTERM
-    assert b"SIGTERM was not forwarded: swarmnet-worker on this host is older" in run.stderr.read()
+    assert b"SIGTERM was not forwarded: " in run.stderr.read()

@@ -6,7 +6,6 @@ from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
-import grpc
 import pytest
 from tests.tools.stack_state import connect
 from tests.unit.control_api import make_swarm
@@ -151,7 +150,6 @@ def test_invalid_stack_file_changes_nothing(
             "in use by service 'shop_a'",
         ),
         ("secrets: {key: {file: key", "secrets: {key: {file: stack.yml", "only updates to Labels"),
-        ('"false"', '"yes"', "encrypting a running network needs release 0.5.0"),
         ("{back: {", "{back: {internal: true, ", "`internal`"),
         ("{back: {", "{back: {external: true, name: host, ", "local to each host"),
     ],
@@ -196,12 +194,6 @@ def test_stack_too_large_to_check_deploys_with_a_warning(host: Host, swarm: Stor
     result = deploy(host)
     assert (result.status, "too large to check first" in result.err) == (0, True)
     assert swarm.state.named(types.Service, "shop_s79")
-
-
-def test_older_manager_deploys_with_a_warning(host: Host) -> None:
-    host.fakes[0].answers["CheckChanges"] = [grpc.StatusCode.UNIMPLEMENTED]
-    result = deploy(host)
-    assert (result.status, "cannot check a stack first" in result.err) == (0, True)
 
 
 def test_deploy_replaces_the_rules_of_attached_containers(host: Host, swarm: Store) -> None:

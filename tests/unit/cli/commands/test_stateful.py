@@ -14,7 +14,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.convergence import Convergence
-from swarmnet.core.compat.version import CURRENT, V0_5
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.compat.wording import message_crc
 from swarmnet.core.errors import InUse
 from swarmnet.manager.metrics import read_swarm
@@ -130,12 +130,6 @@ async def test_option_survives_an_edit_through_dockers_api(host, swarm):
 def test_start_first_is_refused(host, what):
     result = host.swarmnet(*CREATE, "--stateful", f"--{what}-order=start-first", "host", "true")
     assert f"cannot have the {what} order start-first" in result.err
-
-
-def test_client_does_not_send_the_option_to_a_manager_that_would_ignore_it(host, swarm):
-    set_version(swarm.state, V0_5)
-    host.fake.answers["CreateService"] = [control.CreateServiceResponse(id="accepted")]
-    assert "needs release 0.6.0" in host.swarmnet(*CREATE, "--stateful", "host", "true").err
 
 
 def test_unreachable_task_is_shown_with_the_node_that_it_waits_for(host, swarm):

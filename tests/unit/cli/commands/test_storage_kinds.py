@@ -93,7 +93,7 @@ def test_removed_node_leaves_no_shared_data_behind(shared):
 
 
 def test_new_database_needs_no_choice_between_records_of_one_shared_volume(shared):
-    shared.give("w2", "db", bound=True)  # as release 0.7.0 left it
+    shared.give("w2", "db", bound=True)  # as earlier releases stored it
     shared.give("w3", "db", storage=types.STORAGE_SHARED)
     shared.mark_down("w2")
     create(shared, "db", BOUND, "--stateful")

@@ -9,13 +9,11 @@ from typing import Any
 
 import pytest
 from tests.unit.fake_swarm import FakeSwarm, Host
-from tests.unit.manager_listeners import certificate
 
 from swarmnet.api.v1 import ca_pb2, local_pb2
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmScoped
-from swarmnet.manager.identity import CallerRole
 
 TOKEN = f"SWMTKN-1-{'d' * 50}-{'s' * 25}"
 REFUSAL = SwarmScoped(
@@ -196,15 +194,12 @@ def test_credentials_writes_three_private_files(host: Host, tmp_path: Path) -> N
     assert fake.requests["IssueClientCertificate"][0].csr_pem.startswith("-----BEGIN CERTIFICATE REQUEST")
 
 
-def test_read_only_credentials_fail_with_an_old_manager(host: Host, tmp_path: Path) -> None:
-    """A 0.1.0 manager ignores the option and would issue a certificate with full access."""
+def test_read_only_credentials_are_requested(host: Host, tmp_path: Path) -> None:
     fake, files = host.manager(), tmp_path / "new"
-    for role, written in ((CallerRole.CLIENT, False), (CallerRole.READER, True)):
-        pem = certificate(role, "k" * 25).certificate_pem.decode()
-        fake.answers["IssueClientCertificate"] = [ca_pb2.IssueCertificateResponse(certificate_pem=pem)]
-        result = host.swarmnet("swarm", "credentials", "--read-only", "--name", "graphs", str(files))
-        assert (result.status == 0, files.exists()) == (written, written)
-    request = fake.requests["IssueClientCertificate"][1]
+    fake.answers["IssueClientCertificate"] = [ca_pb2.IssueCertificateResponse(certificate_pem="CERT")]
+    result = host.swarmnet("swarm", "credentials", "--read-only", "--name", "graphs", str(files))
+    assert (result.status, files.exists()) == (0, True)
+    request = fake.requests["IssueClientCertificate"][0]
     assert (request.another, request.name, request.read_only) == (True, "graphs", True)
 
 
@@ -383,6 +378,7 @@ def test_ca_prints_the_root_and_rotation_progress(host: Host) -> None:
     fake.answers["GetCluster"] = [control.GetClusterResponse(cluster=cluster)]
     down = types.NODE_STATE_DOWN
     fake.answers["ListNodes"] = [_nodes(m1=("new", ["new", "old"]), w1=("old", ["old"]), w2=("", [], down))]
+    fake.answers["ListClients"] = [control.ListClientsResponse()]
     result = host.swarmnet("swarm", "ca")
     assert (result.status, result.out) == (0, "ROOT\n")
     assert result.err.splitlines() == [
@@ -415,6 +411,7 @@ def test_ca_rotate_follows_every_node_and_prints_the_new_root(host: Host, tmp_pa
     fake.answers["RotateRootCertificate"] = [control.GetClusterResponse(cluster=rotating)]
     fake.answers["GetCluster"] = [control.GetClusterResponse(cluster=each) for each in (rotating, ended)]
     fake.answers["ListNodes"] = [_nodes(m1=("old", ["old"]))]
+    fake.answers["ListClients"] = [control.ListClientsResponse()]
     updated = control.WatchEvent.UPDATED
     for node in (_node("m1", "new", ["new", "old"]), _node("m1", "new", ["new"])):
         fake.events.put(control.WatchEvent(action=updated, node=node))
@@ -448,6 +445,7 @@ def test_superseded_root_rotation_fails(host: Host) -> None:
     fake.answers["RotateRootCertificate"] = [control.GetClusterResponse(cluster=rotating)]
     fake.answers["GetCluster"] = [control.GetClusterResponse(cluster=other)]
     fake.answers["ListNodes"] = [_nodes(m1=("old", ["old"]))]
+    fake.answers["ListClients"] = [control.ListClientsResponse()]
     result = host.swarmnet("swarm", "ca", "--rotate", "-q")
     assert (result.status, result.out) == (1, "")
     assert "this root certificate rotation was superseded by another one" in result.err

@@ -238,20 +238,18 @@ async def test_removing_a_client_ends_its_streams_with_a_reason(what: str, tmp_p
 
 
 class Managers:
-    """Fake 0.2.0 managers, which only report whether a client was removed, or do not respond."""
+    """Fake managers, which check a client or do not respond."""
 
     def __init__(self) -> None:
         self.asked = 0
         self.removed = self.silent = False
 
     async def CheckClient(self, request: control.CheckClientRequest, timeout_s: float) -> None:
-        raise InvalidArgument("there is no such call")
-
-    async def GetClient(self, request: control.GetRequest, timeout_s: float) -> types.Client:
         self.asked += 1
         if self.silent:
             raise Unavailable("nobody is there")
-        return types.Client(id=request.ref, removed=self.removed)
+        if self.removed:
+            raise Unauthenticated("the client is no longer part of this swarm")
 
 
 async def test_verdicts_are_cached_and_new_clients_need_a_manager() -> None:

@@ -20,7 +20,6 @@ from swarmnet.cli.doctor import host_checks
 from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding
 from swarmnet.cli.doctor.swarm_health import Swarm, egress, findings, host_findings, versions
-from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.errors import Unavailable
 
 NOW_S = sample_swarm.NOW_S
@@ -127,15 +126,15 @@ def test_removal_is_not_suggested_for_unconfirmed_or_stranded_workers() -> None:
 @pytest.mark.parametrize(
     ("version", "others", "state", "message"),
     [
-        (3, 3, "ok", "0.3"),
-        (2, 0, "warning", "0.2; 0.3 waits for w1 (0.2, down)"),
-        (3, 0, "problem", "0.3; refused as too old: w1 (0.2, down)"),
+        (9, 9, "ok", "0.9"),
+        (8, 8, "warning", "0.8; 0.9 waits for w1 (0.8, down)"),
+        (9, 8, "problem", "0.9; refused as too old: w1 (0.8, down)"),
     ],
 )
 def test_doctor_names_the_nodes_that_need_an_upgrade(
     version: int, others: int, state: str, message: str
 ) -> None:
-    manager = types.Node(hostname="m1", role=types.ROLE_MANAGER, capabilities={"cluster_version": 3})
+    manager = types.Node(hostname="m1", role=types.ROLE_MANAGER, capabilities={"cluster_version": 9})
     worker = types.Node(hostname="w1", state=types.NODE_STATE_DOWN, data_path_address="::1", pair_key=b"key")
     worker.capabilities.cluster_version = others
     nodes = [control.NodeView(node=each) for each in (manager, worker)]
@@ -372,15 +371,13 @@ def test_nftables_is_suggested_only_if_missing(monkeypatch: pytest.MonkeyPatch, 
 
 
 def test_the_fallback_counts_only_while_probes_find_no_cut_path() -> None:
-    worker = LocalInfo(state="active", cluster_version=V0_3)
-    assert not host_checks._firewalled_host(["worker"], {"worker": worker}).fallback
-    worker.cluster_version = V0_4
+    worker = LocalInfo(state="active")
     assert host_checks._firewalled_host(["worker"], {"worker": worker}).fallback
     worker.conditions.add(kind="CONDITION_KIND_BLOCKED", transport="TRANSPORT_ESP")
     assert not host_checks._firewalled_host(["worker"], {"worker": worker}).fallback
 
 
-@pytest.mark.parametrize(("hint", "coded"), [("any words", True), ("network setup is incomplete: x", False)])
-def test_incomplete_networking_is_a_problem_with_any_manager(hint, coded):
-    swarm = make_swarm(services=[control.ServiceView(hints=[hint], network_hints=[hint] if coded else [])])
+def test_incomplete_networking_is_a_problem():
+    hint = "any words"
+    swarm = make_swarm(services=[control.ServiceView(hints=[hint], network_hints=[hint])])
     assert hint in problems_of(swarm)["task networks"]

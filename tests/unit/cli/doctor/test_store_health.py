@@ -5,7 +5,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import grpc
 import pytest
 from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 
@@ -189,13 +188,6 @@ def test_doctor_names_a_silent_host(host: Host, worker: FakeSwarm, monkeypatch: 
     result = host.swarmnet("doctor")
     assert result.status == 2
     assert "h3 (192.0.2.3) is silent" in result.out
-
-
-def test_an_older_worker_is_named(host: Host, worker: FakeSwarm) -> None:
-    worker.answers["GetStoreStatus"] = [grpc.StatusCode.UNIMPLEMENTED]
-    result = host.swarmnet("status")
-    assert result.status == 1
-    assert "older than the CLI" in result.err
 
 
 @pytest.mark.parametrize(

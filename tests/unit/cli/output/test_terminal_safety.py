@@ -104,19 +104,6 @@ def test_piped_format_output_is_unchanged(host: Host, monkeypatch: pytest.Monkey
     assert typed == f'\x1b[1m"{plain(HOSTILE)}"\x1b[0m\n'  # colours from the user's own template are kept
 
 
-def test_exec_output_keeps_only_colours_on_a_terminal(
-    host: Host,  # noqa: F811
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    (fake,) = host.fakes
-    wrote = b"\x1b[31mred\x1b[0m\x1b]0;title\x07\nnext\n"
-    fake.answers["ExecTask"] = [control.ExecTaskResponse(out=wrote)]
-    assert host.swarmnet("exec", "web.1", "cat", "file").out == wrote.decode()
-    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    shown = host.swarmnet("exec", "web.1", "cat", "file").out
-    assert shown == "\x1b[31mred\x1b[0m^[]0;title^G\x1b[0m\nnext\n"
-
-
 def test_progress_lines_escape_control_characters() -> None:
     class Progress:
         def lines(self, *, bars: bool) -> list[str]:

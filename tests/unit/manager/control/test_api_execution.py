@@ -60,21 +60,6 @@ async def test_exec_finds_a_task_by_name_or_id() -> None:
         await run("abc")
 
 
-def test_cli_falls_back_to_exec_task_on_older_managers(host: Host) -> None:
-    fake = host.manager()
-    fake.answers["ExecTask"] = [control.ExecTaskResponse(out=b"a\n", err=b"b\n", exit_code=3, truncated=True)]
-    fake.answers["GetCluster"] = [control.GetClusterResponse()]
-    result = host.swarmnet("exec", "web.1", "ls", "-t")
-    assert (result.status, result.out) == (3, "a\n")
-    assert result.err == "b\nWarning: the output was truncated\n"
-    assert fake.requests["ExecTask"] == [control.ExecTaskRequest(ref="web.1", command=["ls", "-t"])]
-    host.swarmnet("exec", "web.1", "--", "ls", "-t")
-    assert fake.requests["ExecTask"][1] == fake.requests["ExecTask"][0]
-    refused = host.swarmnet("exec", "-i", "web.1", "sh")
-    assert refused.status == 1
-    assert "Upgrade all managers" in refused.err
-
-
 def test_cli_sends_options_and_returns_the_exit_status(host: Host) -> None:
     fake, requested = host.manager(), []
 
@@ -92,8 +77,8 @@ def test_cli_sends_options_and_returns_the_exit_status(host: Host) -> None:
         ExecSpec(ref="web.1", command=["ls", "-t"], tty=True, env=["A=1"], user="games", workdir="/usr")
     ]
     requested.clear()
-    unknown = host.swarmnet("exec", "web.1", "ls")
-    assert unknown.status == 1
+    unknown = host.swarmnet("exec", "web.1", "--", "ls", "-t")
+    assert (unknown.status, requested[0].command) == (1, ["ls", "-t"])
     assert "exit status is unknown: its engine is away" in unknown.err
     assert "the input device is not a TTY" in host.swarmnet("exec", "-it", "web.1", "sh").err
     assert "Omit -d, or omit -i and -t" in host.swarmnet("exec", "-dt", "web.1", "sh").err

@@ -92,7 +92,7 @@ def _for_podman(network: str, run_dir: str) -> dict[str, object]:
 
 
 def _for_cni(networks: list[str], run_dir: str) -> list[dict[str, object]]:
-    """Return the configuration, and for one network also the one that release 0.3.0 wrote."""
+    """Return the configuration, and for one network also the one that earlier releases stored."""
     head = {"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": "-".join(networks)}
     plain = {"type": _DRIVER, "runDir": run_dir, "capabilities": {"aliases": True}}
     plugins: list[dict[str, object]] = []
