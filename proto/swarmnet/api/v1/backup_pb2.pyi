@@ -31,7 +31,7 @@ class BackupHeader(_message.Message):
 
     The caller's key is scrypt (N = 2^17, r = 8, p = 1, 32 bytes) of the passphrase with the header's salt. The
     file key K is HKDF-SHA256 of the caller's key (32 bytes; info is "swarmnet/1 backup file" followed by the
-    header's random bytes), so two backups never share a key. Backups of 0.1.0 have no random bytes, and K is
+    header's random bytes), so two backups never share a key. The earliest backups have no random bytes, and K is
     the caller's key. HKDF-SHA256 of K gives the frame key (info "swarmnet/1 backup seal") and the header's
     key_check (16 bytes, info "swarmnet/1 backup check"), which distinguishes a wrong passphrase from a damaged
     file.

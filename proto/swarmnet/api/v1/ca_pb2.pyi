@@ -195,7 +195,7 @@ class RenewCertificateRequest(_message.Message):
     read_only: _builtins.bool
     """give the new client the role swarmnet-reader"""
     update_images: _builtins.str
-    """As in Client. It needs `read_only`, because a leader before 0.6.0 ignores this field."""
+    """As in Client. It needs `read_only`."""
     def __init__(
         self,
         *,

@@ -218,7 +218,7 @@ class PipelineResponse(_message.Message):
     ANSWERS_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
     renew: _builtins.bool
-    """the same request as the trailer swarmnet-renew. Since 0.5.0."""
+    """the same request as the trailer swarmnet-renew."""
     @_builtins.property
     def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PipelineAnswer]: ...
     def __init__(
@@ -279,7 +279,7 @@ class GetRequest(_message.Message):
     version: _builtins.int
     """for removals and RollbackService: the expected Meta.version; 0 = any"""
     exact: _builtins.bool
-    """match only a whole ID or name, never an ID prefix. Since 0.5.0."""
+    """match only a whole ID or name, never an ID prefix."""
     def __init__(
         self,
         *,
@@ -348,7 +348,7 @@ class RemoveResponse(_message.Message):
     id: _builtins.str
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """RemoveImage: the services that need the image. Since 0.4.0."""
+        """RemoveImage: the services that need the image."""
 
     def __init__(
         self,
@@ -436,7 +436,7 @@ class UpdateClusterRequest(_message.Message):
     version: _builtins.int
     """the expected Meta.version; 0 = any"""
     request_id: _builtins.str
-    """as in UpdateConfigRequest. Since 0.5.0."""
+    """as in UpdateConfigRequest."""
     @_builtins.property
     def key_rotation_period(self) -> _duration_pb2.Duration:
         """1 min to 30 days"""
@@ -815,16 +815,16 @@ class NodeView(_message.Message):
     "behind"
     """
     awaited: _builtins.bool
-    """A ready worker has no session, or has not reported its tasks in it, so their states may be stale. Since 0.6.0."""
+    """A ready worker has no session, or has not reported its tasks in it, so their states may be stale."""
     @_builtins.property
     def node(self) -> _types_pb2.Node: ...
     @_builtins.property
     def left_behind(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LeftVolume]:
-        """its unused volumes that a slot has left. Since 0.7.0"""
+        """its unused volumes that a slot has left"""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """only from UpdateNode: what a drain or role change means for data and keys. Since 0.7.0"""
+        """only from UpdateNode: what a drain or role change means for data and keys"""
 
     def __init__(
         self_,  # pyright: ignore[reportSelfClsParameterName]
@@ -971,7 +971,7 @@ class RemoveNodeRequest(_message.Message):
     exact: _builtins.bool
     """as in GetRequest"""
     version: _builtins.int
-    """the expected Meta.version; 0 = any. Since 0.5.0."""
+    """the expected Meta.version; 0 = any."""
     def __init__(
         self,
         *,
@@ -997,7 +997,7 @@ class RemoveNodeResponse(_message.Message):
     id: _builtins.str
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """about plaintext, data, and peers that cannot learn of the removal. Since 0.6.0"""
+        """about plaintext, data, and peers that cannot learn of the removal"""
 
     def __init__(
         self,
@@ -1234,15 +1234,14 @@ class UpdateNetworkRequest(_message.Message):
     allow_from: _builtins.str
     """The rules for connections to attached containers, as in the label swarmnet.allow-from; unset = unchanged."""
     mtu: _builtins.int
-    """in bytes; 0 = automatic, unset = unchanged. Needs cluster version 0.4."""
+    """in bytes; 0 = automatic, unset = unchanged."""
     exact: _builtins.bool
     """as in GetRequest"""
     request_id: _builtins.str
-    """as in UpdateConfigRequest. Since 0.5.0."""
+    """as in UpdateConfigRequest."""
     encrypted: _builtins.bool
     """True starts to encrypt the network, which is done once Network.encrypted is true. False cancels that.
-    FAILED_PRECONDITION below cluster version 0.5, if a node on the network cannot encrypt it, or if it is too late
-    to cancel.
+    FAILED_PRECONDITION if a node on the network cannot encrypt it, or if it is too late to cancel.
     """
     def __init__(
         self,
@@ -1389,9 +1388,7 @@ class CheckPolicyResponse(_message.Message):
         """one for each network that the ends share"""
 
     @_builtins.property
-    def other_paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___PathVerdict]:
-        """since 0.4.0"""
-
+    def other_paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___PathVerdict]: ...
     def __init__(
         self,
         *,
@@ -2064,11 +2061,11 @@ class CreateServiceRequest(_message.Message):
 
     @_builtins.property
     def upcoming_addresses(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FixedAddress]:
-        """Fixed addresses that the caller will request next. All other free addresses are allocated first. Since 0.6.0."""
+        """Fixed addresses that the caller will request next. All other free addresses are allocated first."""
 
     @_builtins.property
     def stack_file(self) -> _types_pb2.StackFile:
-        """A stateful service does not begin to share a volume with a service that its file omits. Since 0.7.0."""
+        """A stateful service does not begin to share a volume with a service that its file omits."""
 
     def __init__(
         self,
@@ -2148,32 +2145,32 @@ class ServiceView(_message.Message):
     @_builtins.property
     def access_changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only from UpdateService and RollbackService: how the call changed rules, the egress mode or who can reach
-        a published port, in sentences. ConfirmPolicy waits for these changes. Since 0.4.0.
+        a published port, in sentences. ConfirmPolicy waits for these changes.
         """
 
     @_builtins.property
     def waiting(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotOnNode]:
-        """its stateful slots that wait for a node. Since 0.6.0"""
+        """its stateful slots that wait for a node"""
 
     @_builtins.property
     def left_behind(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotOnNode]:
-        """the volumes that its slots left on nodes of the swarm. Since 0.6.0"""
+        """the volumes that its slots left on nodes of the swarm"""
 
     @_builtins.property
     def network_hints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """those `hints` that report incomplete networking. Since 0.6.0"""
+        """those `hints` that report incomplete networking"""
 
     @_builtins.property
     def volume_waits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """why slots wait because of their storage, unless in `waiting`; at most 5. Since 0.7.0"""
+        """why slots wait because of their storage, unless in `waiting`; at most 5"""
 
     @_builtins.property
     def stale_readers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotOnNode]:
-        """its only replica reads volumes whose copy in use is on that node. Since 0.7.0"""
+        """its only replica reads volumes whose copy in use is on that node"""
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """only from ScaleService. Since 0.7.0"""
+        """only from ScaleService"""
 
     @_builtins.property
     def health(self) -> Global___ServiceHealth:
@@ -2436,7 +2433,7 @@ class UpdateServiceResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def additions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """those `warnings` that only list added rules. Since 0.6.0"""
+        """those `warnings` that only list added rules"""
 
     def __init__(
         self,
@@ -2594,9 +2591,9 @@ class ScaleServiceRequest(_message.Message):
     exact: _builtins.bool
     """as in GetRequest"""
     version: _builtins.int
-    """the expected Meta.version; 0 = any. Since 0.5.0."""
+    """the expected Meta.version; 0 = any."""
     request_id: _builtins.str
-    """as in UpdateConfigRequest. Since 0.5.0."""
+    """as in UpdateConfigRequest."""
     def __init__(
         self,
         *,
@@ -3150,7 +3147,7 @@ class KeyView(_message.Message):
     name: _builtins.str
     """"gossip" or the network's name"""
     encrypts_traffic: _builtins.bool
-    """the key protects tasks' traffic, and not only gossip. Since 0.7.0"""
+    """the key protects tasks' traffic, and not only gossip"""
     @_builtins.property
     def scope(self) -> _types_pb2.KeyScope: ...
     @_builtins.property
@@ -3159,12 +3156,10 @@ class KeyView(_message.Message):
 
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """IDs of the nodes whose acknowledgement the current rotation step waits for; since 0.7.0, also down ones"""
+        """IDs of the nodes whose acknowledgement the current rotation step waits for, also down ones"""
 
     @_builtins.property
-    def down(self) -> _containers.RepeatedCompositeFieldContainer[Global___DownHolder]:
-        """Since 0.7.0"""
-
+    def down(self) -> _containers.RepeatedCompositeFieldContainer[Global___DownHolder]: ...
     def __init__(
         self,
         *,
@@ -3457,7 +3452,7 @@ class TestConnectivityResponse(_message.Message):
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_health_pb2.NodeReach]: ...
     @_builtins.property
     def incomplete_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """running tasks on these networks that lack part of their networking, with the reasons; at most 20. Since 0.5.0."""
+        """running tasks on these networks that lack part of their networking, with the reasons; at most 20."""
 
     def __init__(
         self,
@@ -3519,7 +3514,7 @@ class TestServiceResponse(_message.Message):
 
     @_builtins.property
     def incomplete_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """as in TestConnectivityResponse, of this service. Since 0.5.0."""
+        """as in TestConnectivityResponse, of this service."""
 
     def __init__(
         self,
@@ -3685,7 +3680,7 @@ class RaftMemberStatus(_message.Message):
     key_exchange: _builtins.str
     """the TLS key exchange group that its Raft transport prefers; reported together with `disk`"""
     disk_fault: Global___DiskFault.ValueType
-    """reported together with `disk`. Since 0.7.0"""
+    """reported together with `disk`"""
     @_builtins.property
     def last_heard(self) -> _duration_pb2.Duration:
         """time since the responding manager last received a message from it; unset = never"""

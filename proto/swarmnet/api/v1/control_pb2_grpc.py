@@ -41,7 +41,7 @@ class ControlStub:
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    next. Some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
     a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
@@ -449,7 +449,7 @@ class ControlServicer:
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    next. Some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
     a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
@@ -514,7 +514,7 @@ class ControlServicer:
 
     def ListClients(self, request, context):
         """Lists the clients that have valid certificates, and removed clients until their certificates expire. A
-        client created by release 0.1.0 appears after its first call.
+        client from before Cluster.unlisted_clients_before may appear only after its first call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -619,8 +619,8 @@ class ControlServicer:
         """Sets a network's options "policy", "allow-from", "mtu" and "encrypted", without restarting tasks. A service's
         rules are in ServiceSpec.allow_from.
 
-        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
-        version 0.3 or if a node on the network cannot enforce policy.
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION
+        if a node on the network cannot enforce policy.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -659,7 +659,7 @@ class ControlServicer:
 
     def ConfirmPolicy(self, request, context):
         """Waits until every node concerned has the current rules, modes and port sources of these services and
-        networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+        networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -669,7 +669,7 @@ class ControlServicer:
         """Waits until the workers have applied what is stored when the call begins: each has its assignment in its
         kernel, has reported the tasks that started or ended on it, and has exactly the running tasks in its DNS and
         load balancing. Returns the nodes that have not when the timeout ends, or shortly before the call's deadline.
-        Does not wait for tasks to be scheduled, started or updated. Since 0.5.0.
+        Does not wait for tasks to be scheduled, started or updated.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -803,7 +803,7 @@ class ControlServicer:
 
     def UpdateServiceImage(self, request, context):
         """Gives a service another tag or digest of its repository, or looks up its tag again, and resumes a paused
-        update. A read-only client may call it for the stack in its `update_images`. Since 0.6.0.
+        update. A read-only client may call it for the stack in its `update_images`.
 
         Fails with PERMISSION_DENIED for another stack or repository. Fails with FAILED_PRECONDITION if the registry
         does not confirm the image, or if a rollback of this update would change more than the image.
@@ -918,7 +918,7 @@ class ControlServicer:
     def ChooseVolume(self, request, context):
         """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
         empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
-        that copy already. Since 0.7.0. Since 0.8.0, it also chooses for the next task of a slot that is scaled away.
+        that copy already. It also chooses for the next task of a slot that is scaled away.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1496,7 +1496,7 @@ class Control:
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    next. Some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
     a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if

@@ -42,7 +42,7 @@ class ControlStub:
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    next. Some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
     a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
@@ -78,7 +78,7 @@ class ControlStub:
     """Replaces one role's join token. The old token stops working immediately; nodes that joined with it stay."""
     ListClients: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListClientsRequest, _control_pb2.ListClientsResponse]
     """Lists the clients that have valid certificates, and removed clients until their certificates expire. A
-    client created by release 0.1.0 appears after its first call.
+    client from before Cluster.unlisted_clients_before may appear only after its first call.
     """
     GetClient: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Client]
     """Returns the client with this full ID (the CN of its certificate). `removed` is set if the managers reject
@@ -131,8 +131,8 @@ class ControlStub:
     """Sets a network's options "policy", "allow-from", "mtu" and "encrypted", without restarting tasks. A service's
     rules are in ServiceSpec.allow_from.
 
-    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
-    version 0.3 or if a node on the network cannot enforce policy.
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION
+    if a node on the network cannot enforce policy.
     """
     ListServiceFlows: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]
     """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
@@ -150,13 +150,13 @@ class ControlStub:
     """Returns the verdict that a connection would get on each path between its ends. Sends no traffic."""
     ConfirmPolicy: _grpc.UnaryUnaryMultiCallable[_control_pb2.ConfirmPolicyRequest, _control_pb2.ConfirmPolicyResponse]
     """Waits until every node concerned has the current rules, modes and port sources of these services and
-    networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+    networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds.
     """
     ConfirmApplied: _grpc.UnaryUnaryMultiCallable[_control_pb2.ConfirmAppliedRequest, _control_pb2.ConfirmAppliedResponse]
     """Waits until the workers have applied what is stored when the call begins: each has its assignment in its
     kernel, has reported the tasks that started or ended on it, and has exactly the running tasks in its DNS and
     load balancing. Returns the nodes that have not when the timeout ends, or shortly before the call's deadline.
-    Does not wait for tasks to be scheduled, started or updated. Since 0.5.0.
+    Does not wait for tasks to be scheduled, started or updated.
     """
     RemoveNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]
     """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
@@ -213,7 +213,7 @@ class ControlStub:
     """
     UpdateServiceImage: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceImageRequest, _control_pb2.UpdateServiceResponse]
     """Gives a service another tag or digest of its repository, or looks up its tag again, and resumes a paused
-    update. A read-only client may call it for the stack in its `update_images`. Since 0.6.0.
+    update. A read-only client may call it for the stack in its `update_images`.
 
     Fails with PERMISSION_DENIED for another stack or repository. Fails with FAILED_PRECONDITION if the registry
     does not confirm the image, or if a rollback of this update would change more than the image.
@@ -264,7 +264,7 @@ class ControlStub:
     ChooseVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.ChooseVolumeRequest, _control_pb2.ChooseVolumeResponse]
     """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
     empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
-    that copy already. Since 0.7.0. Since 0.8.0, it also chooses for the next task of a slot that is scaled away.
+    that copy already. It also chooses for the next task of a slot that is scaled away.
     """
     ListImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]
     """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
@@ -369,7 +369,7 @@ class ControlAsyncStub(ControlStub):
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    next. Some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
     a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
@@ -402,7 +402,7 @@ class ControlAsyncStub(ControlStub):
     """Replaces one role's join token. The old token stops working immediately; nodes that joined with it stay."""
     ListClients: _aio.UnaryUnaryMultiCallable[_control_pb2.ListClientsRequest, _control_pb2.ListClientsResponse]  # type: ignore[assignment]
     """Lists the clients that have valid certificates, and removed clients until their certificates expire. A
-    client created by release 0.1.0 appears after its first call.
+    client from before Cluster.unlisted_clients_before may appear only after its first call.
     """
     GetClient: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Client]  # type: ignore[assignment]
     """Returns the client with this full ID (the CN of its certificate). `removed` is set if the managers reject
@@ -455,8 +455,8 @@ class ControlAsyncStub(ControlStub):
     """Sets a network's options "policy", "allow-from", "mtu" and "encrypted", without restarting tasks. A service's
     rules are in ServiceSpec.allow_from.
 
-    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
-    version 0.3 or if a node on the network cannot enforce policy.
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION
+    if a node on the network cannot enforce policy.
     """
     ListServiceFlows: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ListFlowsResponse]  # type: ignore[assignment]
     """Queries the workers for a service's egress flows, with warnings as in ListFlows. Fails with FAILED_PRECONDITION
@@ -474,13 +474,13 @@ class ControlAsyncStub(ControlStub):
     """Returns the verdict that a connection would get on each path between its ends. Sends no traffic."""
     ConfirmPolicy: _aio.UnaryUnaryMultiCallable[_control_pb2.ConfirmPolicyRequest, _control_pb2.ConfirmPolicyResponse]  # type: ignore[assignment]
     """Waits until every node concerned has the current rules, modes and port sources of these services and
-    networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+    networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds.
     """
     ConfirmApplied: _aio.UnaryUnaryMultiCallable[_control_pb2.ConfirmAppliedRequest, _control_pb2.ConfirmAppliedResponse]  # type: ignore[assignment]
     """Waits until the workers have applied what is stored when the call begins: each has its assignment in its
     kernel, has reported the tasks that started or ended on it, and has exactly the running tasks in its DNS and
     load balancing. Returns the nodes that have not when the timeout ends, or shortly before the call's deadline.
-    Does not wait for tasks to be scheduled, started or updated. Since 0.5.0.
+    Does not wait for tasks to be scheduled, started or updated.
     """
     RemoveNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
     """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
@@ -537,7 +537,7 @@ class ControlAsyncStub(ControlStub):
     """
     UpdateServiceImage: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceImageRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
     """Gives a service another tag or digest of its repository, or looks up its tag again, and resumes a paused
-    update. A read-only client may call it for the stack in its `update_images`. Since 0.6.0.
+    update. A read-only client may call it for the stack in its `update_images`.
 
     Fails with PERMISSION_DENIED for another stack or repository. Fails with FAILED_PRECONDITION if the registry
     does not confirm the image, or if a rollback of this update would change more than the image.
@@ -588,7 +588,7 @@ class ControlAsyncStub(ControlStub):
     ChooseVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.ChooseVolumeRequest, _control_pb2.ChooseVolumeResponse]  # type: ignore[assignment]
     """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
     empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
-    that copy already. Since 0.7.0. Since 0.8.0, it also chooses for the next task of a slot that is scaled away.
+    that copy already. It also chooses for the next task of a slot that is scaled away.
     """
     ListImages: _aio.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]  # type: ignore[assignment]
     """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
@@ -692,7 +692,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
 
     Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
     ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
-    next. Since 0.6.0, some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
+    next. Some errors also have a stable "cause" that narrows the reason, or the "kind" and "ref" of
     a missing object.
 
     A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
@@ -771,7 +771,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListClientsResponse, _abc.Awaitable[_control_pb2.ListClientsResponse]]:
         """Lists the clients that have valid certificates, and removed clients until their certificates expire. A
-        client created by release 0.1.0 appears after its first call.
+        client from before Cluster.unlisted_clients_before may appear only after its first call.
         """
 
     @_abc_1.abstractmethod
@@ -896,8 +896,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Sets a network's options "policy", "allow-from", "mtu" and "encrypted", without restarting tasks. A service's
         rules are in ServiceSpec.allow_from.
 
-        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION below cluster
-        version 0.3 or if a node on the network cannot enforce policy.
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION
+        if a node on the network cannot enforce policy.
         """
 
     @_abc_1.abstractmethod
@@ -945,7 +945,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ConfirmPolicyResponse, _abc.Awaitable[_control_pb2.ConfirmPolicyResponse]]:
         """Waits until every node concerned has the current rules, modes and port sources of these services and
-        networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds. Since 0.4.0.
+        networks in its kernel. Returns the nodes that have not confirmed it, within 15 seconds.
         """
 
     @_abc_1.abstractmethod
@@ -957,7 +957,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         """Waits until the workers have applied what is stored when the call begins: each has its assignment in its
         kernel, has reported the tasks that started or ended on it, and has exactly the running tasks in its DNS and
         load balancing. Returns the nodes that have not when the timeout ends, or shortly before the call's deadline.
-        Does not wait for tasks to be scheduled, started or updated. Since 0.5.0.
+        Does not wait for tasks to be scheduled, started or updated.
         """
 
     @_abc_1.abstractmethod
@@ -1116,7 +1116,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.UpdateServiceResponse, _abc.Awaitable[_control_pb2.UpdateServiceResponse]]:
         """Gives a service another tag or digest of its repository, or looks up its tag again, and resumes a paused
-        update. A read-only client may call it for the stack in its `update_images`. Since 0.6.0.
+        update. A read-only client may call it for the stack in its `update_images`.
 
         Fails with PERMISSION_DENIED for another stack or repository. Fails with FAILED_PRECONDITION if the registry
         does not confirm the image, or if a rollback of this update would change more than the image.
@@ -1251,7 +1251,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_control_pb2.ChooseVolumeResponse, _abc.Awaitable[_control_pb2.ChooseVolumeResponse]]:
         """Lets a slot that waits between several copies of a volume start on one, or one whose volume is gone start
         empty. No copy is changed. Fails with FAILED_PRECONDITION unless the slot waits for such a choice, or has
-        that copy already. Since 0.7.0. Since 0.8.0, it also chooses for the next task of a slot that is scaled away.
+        that copy already. It also chooses for the next task of a slot that is scaled away.
         """
 
     @_abc_1.abstractmethod

@@ -108,12 +108,12 @@ class AttachTaskRequest(_message.Message):
     """hostname; empty = derived from the id"""
     address: _builtins.str
     """The address that an external container must get, without a prefix length; empty = any. ALREADY_EXISTS if it
-    is in use. Managers before 0.4.0 ignore it.
+    is in use.
     """
     check_only: _builtins.bool
-    """Create nothing, and only verify that the network is attachable and the node is active. Since 0.4.0."""
+    """Create nothing, and only verify that the network is attachable and the node is active."""
     image_digest: _builtins.str
-    """The digest to pull, which the worker has looked up: managers contact no registry for it. Since 0.4.0."""
+    """The digest to pull, which the worker has looked up: managers contact no registry for it."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -123,7 +123,7 @@ class AttachTaskRequest(_message.Message):
     @_builtins.property
     def external_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The name and aliases of an external container: one that another runtime runs. It has no image, command,
-        name or spec, and needs cluster version 0.3. Its task has the image "@external".
+        name or spec. Its task has the image "@external".
         """
 
     def __init__(
@@ -397,22 +397,22 @@ class Hello(_message.Message):
     proof: _builtins.bytes
     """key_offer, signed with the signing key (core/identity/session_proof.py)"""
     deltas: _builtins.bool
-    """the worker understands `delta` and `leaving` in assignments; since 0.4.0"""
+    """the worker understands `delta` and `leaving` in assignments"""
     data_path_translated: _builtins.bool
-    """as in Node; since 0.5.0"""
+    """as in Node"""
     follows_public_address: _builtins.bool
     """Register Assignment.public_address, if there is one, in place of data_path_address, and in gossip_address
-    if that has the same host. Since 0.6.0
+    if that has the same host.
     """
     @_builtins.property
     def capabilities(self) -> _types_pb2.NodeCapabilities: ...
     @_builtins.property
     def host_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """all IP addresses of its host, or none if they are too many; since 0.5.0"""
+        """all IP addresses of its host, or none if they are too many"""
 
     @_builtins.property
     def volumes_in_use(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """the reported volumes on which one of their users runs; since 0.7.0"""
+        """the reported volumes on which one of their users runs"""
 
     def __init__(
         self,
@@ -503,22 +503,22 @@ class TaskStatus(_message.Message):
     retained: _builtins.bool
     """leases only: as in Task"""
     host_restarted: _builtins.bool
-    """with FAILED: its host shut down or lost power. Since 0.6.0"""
+    """with FAILED: its host shut down or lost power"""
     reason: _types_pb2.TaskReason.ValueType
-    """as in Task. Since 0.6.0"""
+    """as in Task"""
     network_incomplete: _builtins.bool
-    """`hint` says which part of its networking is missing. Since 0.6.0"""
+    """`hint` says which part of its networking is missing"""
     host_fault: _builtins.bool
-    """with REJECTED: as in Task. Since 0.7.0"""
+    """with REJECTED: as in Task"""
     unkillable: _builtins.bool
-    """with PREPARING or RUNNING: its processes outlive SIGKILL. Since 0.7.0"""
+    """with PREPARING or RUNNING: its processes outlive SIGKILL"""
     @_builtins.property
     def host_ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PublishedPort]:
         """leases only: the container's published ports, which the scheduler avoids"""
 
     @_builtins.property
     def local_restarts(self) -> _types_pb2.LocalRestarts:
-        """as in Task. Since 0.7.0"""
+        """as in Task"""
 
     @_builtins.property
     def preparation(self) -> _types_pb2.Preparation:
@@ -587,9 +587,7 @@ class KeyReport(_message.Message):
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScopeReport]: ...
     @_builtins.property
-    def inventory(self) -> Global___Inventory:
-        """since 0.6.0"""
-
+    def inventory(self) -> Global___Inventory: ...
     def __init__(
         self,
         *,
@@ -688,9 +686,9 @@ class ScopeReport(_message.Message):
     spare_pair_key: _builtins.bytes
     """X25519 public key for the next epoch of an encrypted network"""
     absent: _builtins.bool
-    """`error` keeps the network's devices from existing here, so a rotation has no traffic to wait for; since 0.4.0"""
+    """`error` keeps the network's devices from existing here, so a rotation has no traffic to wait for"""
     step: _builtins.int
-    """Changes of a running network. Since 0.5.0.
+    """Changes of a running network.
     the Network.step that is in the kernel
     """
     obstacle: _builtins.str
@@ -821,7 +819,7 @@ class Question(_message.Message):
     id: _builtins.int
     """copied into the Answer"""
     is_disk_work: _builtins.bool
-    """the manager waits while answers with `in_progress` arrive. Since 0.7.0"""
+    """the manager waits while answers with `in_progress` arrive"""
     @_builtins.property
     def encryption(self) -> _encryption_pb2.EncryptionQuestion: ...
     @_builtins.property
@@ -905,9 +903,9 @@ class Answer(_message.Message):
     error: _builtins.str
     """why the question could not be answered"""
     cause: _builtins.str
-    """with `error`: UNKNOWN_QUESTION, OLDER_MANAGER, SESSION_LIMIT or empty. Since 0.6.0"""
+    """with `error`: UNKNOWN_QUESTION, OLDER_MANAGER, SESSION_LIMIT or empty"""
     in_progress: _builtins.bool
-    """only for `is_disk_work`: the real answer follows. Since 0.7.0"""
+    """only for `is_disk_work`: the real answer follows"""
     @_builtins.property
     def encryption(self) -> _encryption_pb2.NodeEncryption: ...
     @_builtins.property
@@ -931,9 +929,7 @@ class Answer(_message.Message):
     @_builtins.property
     def flows(self) -> _flows_pb2.NodeFlows: ...
     @_builtins.property
-    def applied(self) -> Global___AppliedAnswer:
-        """since 0.5.0"""
-
+    def applied(self) -> Global___AppliedAnswer: ...
     @_builtins.property
     def hosts(self) -> Global___HostsAnswer:
         """since 0.9.0"""
@@ -1022,7 +1018,7 @@ Global___HostsAnswer: _TypeAlias = HostsAnswer  # noqa: Y015
 @_typing.final
 class AppliedQuestion(_message.Message):
     """Asks whether the assignment that precedes this question is in the kernel, for these networks and the tasks
-    of these services. The answer comes once it is, or has the kernel's error. Since 0.4.0.
+    of these services. The answer comes once it is, or has the kernel's error.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1032,15 +1028,13 @@ class AppliedQuestion(_message.Message):
     EVERYTHING_FIELD_NUMBER: _builtins.int
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     everything: _builtins.bool
-    """any error of the node counts; since 0.5.0"""
+    """any error of the node counts"""
     @_builtins.property
     def network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
-    def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndpointDigests]:
-        """since 0.5.0"""
-
+    def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndpointDigests]: ...
     def __init__(
         self,
         *,
@@ -1483,7 +1477,7 @@ class Assignment(_message.Message):
     root_certificate_pem: _builtins.str
     """the roots to trust; when they change, the node reports its certificate"""
     drained: _builtins.bool
-    """this node is drained; since 0.5.0"""
+    """this node is drained"""
     data_path_port: _builtins.int
     """as in Cluster"""
     cluster_version: _builtins.int
@@ -1491,13 +1485,13 @@ class Assignment(_message.Message):
     delta: _builtins.bool
     """`tasks` and `ended_tasks` have only what is new or changed since this session's previous assignment"""
     has_kept_images: _builtins.bool
-    """false from managers before 0.4.0"""
+    """false for a worker that runs no tasks"""
     departure: _types_pb2.Departure.ValueType
-    """as stored from this node's capabilities; since 0.6.0"""
+    """as stored from this node's capabilities"""
     public_address: _builtins.str
-    """With Hello.data_path_translated: the source of this session, if it can be the node's public address. Since 0.6.0"""
+    """With Hello.data_path_translated: the source of this session, if it can be the node's public address."""
     inventory_tag: _builtins.int
-    """changes with the leader, and when `networks` gains one; since 0.6.0"""
+    """changes with the leader, and when `networks` gains one"""
     needs_no_esp: _builtins.bool
     """no network is encrypted or being encrypted; since 0.8.0"""
     @_builtins.property
@@ -1707,7 +1701,7 @@ class AssignedTask(_message.Message):
 
     @_builtins.property
     def earlier_attempts(self) -> _types_pb2.RestartAttempts:
-        """those of its slot's other tasks, if there is a limit. Since 0.7.0"""
+        """those of its slot's other tasks, if there is a limit"""
 
     def __init__(
         self,
@@ -1766,7 +1760,7 @@ class AssignedNetwork(_message.Message):
 
     @_builtins.property
     def shut_out(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The ids of the nodes that have endpoints here but are no peers for now, such as unconfirmed ones. Since 0.7.0."""
+        """The ids of the nodes that have endpoints here but are no peers for now, such as unconfirmed ones."""
 
     def __init__(
         self,
@@ -1869,13 +1863,13 @@ class NetworkPeer(_message.Message):
     data_path_address: _builtins.str
     data_path_udp: _builtins.bool
     pair_key: _builtins.bytes
-    """X25519 public key; empty from a 0.1.0 worker"""
+    """X25519 public key"""
     down: _builtins.bool
-    """its worker is down or restarting, so it sends no path probes; since 0.4.0"""
+    """its worker is down or restarting, so it sends no path probes"""
     drained: _builtins.bool
-    """automatic MTUs do not follow the path to it; since 0.5.0"""
+    """automatic MTUs do not follow the path to it"""
     data_path_translated: _builtins.bool
-    """as in Node; since 0.5.0"""
+    """as in Node"""
     @_builtins.property
     def service_marks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """On a network with a policy: the service marks (core/ids.py) of the endpoints that the node has there now.
@@ -1888,7 +1882,7 @@ class NetworkPeer(_message.Message):
 
     @_builtins.property
     def kept(self) -> Global___KeptEndpoints:
-        """set while it is down; since 0.6.0"""
+        """set while it is down"""
 
     def __init__(
         self,
@@ -1996,7 +1990,7 @@ class ScopeKeys(_message.Message):
     def epochs(self) -> _containers.RepeatedCompositeFieldContainer[Global___EpochKey]: ...
     @_builtins.property
     def skipped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """a network's nodes that a rotation continued without, by ID; since 0.6.0"""
+        """a network's nodes that a rotation continued without, by ID"""
 
     def __init__(
         self,

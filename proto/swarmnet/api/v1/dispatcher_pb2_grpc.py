@@ -80,7 +80,7 @@ class DispatcherServicer:
         """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
         after each change. The first is the node's complete desired state, and later ones may omit what is unchanged.
         FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
-        pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
+        pair key or signing key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -96,8 +96,8 @@ class DispatcherServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AttachWith(self, request, context):
-        """Like Attach, and also applies the request's `spec`. It is a separate call so that a 0.1.0 manager, which
-        would ignore `spec`, returns UNIMPLEMENTED. INVALID_ARGUMENT for an option that only services can have.
+        """Like Attach, and also applies the request's `spec`.
+        INVALID_ARGUMENT for an option that only services can have.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -112,7 +112,7 @@ class DispatcherServicer:
 
     def RenameLease(self, request, context):
         """Replaces the DNS names of one of this node's leases. The next assignment has the endpoint, signed again.
-        NOT_FOUND if the node has no such lease. Since 0.4.0.
+        NOT_FOUND if the node has no such lease.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -41,7 +41,7 @@ class DispatcherStub:
     """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
     after each change. The first is the node's complete desired state, and later ones may omit what is unchanged.
     FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
-    pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
+    pair key or signing key.
     """
     Attach: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]
     """Creates an attachment: a command or container of the worker's host on an attachable network. When the
@@ -49,14 +49,14 @@ class DispatcherStub:
     SWARM_SCOPED if the network is not attachable; FAILED_PRECONDITION if the node cannot run the attachment.
     """
     AttachWith: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]
-    """Like Attach, and also applies the request's `spec`. It is a separate call so that a 0.1.0 manager, which
-    would ignore `spec`, returns UNIMPLEMENTED. INVALID_ARGUMENT for an option that only services can have.
+    """Like Attach, and also applies the request's `spec`.
+    INVALID_ARGUMENT for an option that only services can have.
     """
     Detach: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.DetachTaskRequest, _dispatcher_pb2.DetachTaskResponse]
     """Stops and removes an attachment of this node. Does nothing if it has ended or does not exist."""
     RenameLease: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.RenameLeaseRequest, _dispatcher_pb2.RenameLeaseResponse]
     """Replaces the DNS names of one of this node's leases. The next assignment has the endpoint, signed again.
-    NOT_FOUND if the node has no such lease. Since 0.4.0.
+    NOT_FOUND if the node has no such lease.
     """
     ServeExec: _grpc.StreamStreamMultiCallable[_execution_pb2.ExecOutput, _execution_pb2.ExecInput]
     """The worker's end of a Control.ExecSession, requested by an ExecQuestion. It uses its own connection, so
@@ -77,7 +77,7 @@ class DispatcherAsyncStub(DispatcherStub):
     """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
     after each change. The first is the node's complete desired state, and later ones may omit what is unchanged.
     FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
-    pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
+    pair key or signing key.
     """
     Attach: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]  # type: ignore[assignment]
     """Creates an attachment: a command or container of the worker's host on an attachable network. When the
@@ -85,14 +85,14 @@ class DispatcherAsyncStub(DispatcherStub):
     SWARM_SCOPED if the network is not attachable; FAILED_PRECONDITION if the node cannot run the attachment.
     """
     AttachWith: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]  # type: ignore[assignment]
-    """Like Attach, and also applies the request's `spec`. It is a separate call so that a 0.1.0 manager, which
-    would ignore `spec`, returns UNIMPLEMENTED. INVALID_ARGUMENT for an option that only services can have.
+    """Like Attach, and also applies the request's `spec`.
+    INVALID_ARGUMENT for an option that only services can have.
     """
     Detach: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.DetachTaskRequest, _dispatcher_pb2.DetachTaskResponse]  # type: ignore[assignment]
     """Stops and removes an attachment of this node. Does nothing if it has ended or does not exist."""
     RenameLease: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.RenameLeaseRequest, _dispatcher_pb2.RenameLeaseResponse]  # type: ignore[assignment]
     """Replaces the DNS names of one of this node's leases. The next assignment has the endpoint, signed again.
-    NOT_FOUND if the node has no such lease. Since 0.4.0.
+    NOT_FOUND if the node has no such lease.
     """
     ServeExec: _aio.StreamStreamMultiCallable[_execution_pb2.ExecOutput, _execution_pb2.ExecInput]  # type: ignore[assignment]
     """The worker's end of a Control.ExecSession, requested by an ExecQuestion. It uses its own connection, so
@@ -116,7 +116,7 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
         after each change. The first is the node's complete desired state, and later ones may omit what is unchanged.
         FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
-        pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
+        pair key or signing key.
         """
 
     @_abc_1.abstractmethod
@@ -136,8 +136,8 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.AttachTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.AttachTaskResponse, _abc.Awaitable[_dispatcher_pb2.AttachTaskResponse]]:
-        """Like Attach, and also applies the request's `spec`. It is a separate call so that a 0.1.0 manager, which
-        would ignore `spec`, returns UNIMPLEMENTED. INVALID_ARGUMENT for an option that only services can have.
+        """Like Attach, and also applies the request's `spec`.
+        INVALID_ARGUMENT for an option that only services can have.
         """
 
     @_abc_1.abstractmethod
@@ -155,7 +155,7 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.RenameLeaseResponse, _abc.Awaitable[_dispatcher_pb2.RenameLeaseResponse]]:
         """Replaces the DNS names of one of this node's leases. The next assignment has the endpoint, signed again.
-        NOT_FOUND if the node has no such lease. Since 0.4.0.
+        NOT_FOUND if the node has no such lease.
         """
 
     @_abc_1.abstractmethod

@@ -350,7 +350,7 @@ class NodeProbes(_message.Message):
     @_builtins.property
     def plaintext_senders(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The addresses that still send plaintext to the port that the network had before it was encrypted, each with a
-        lower bound of its packets. Since 0.6.0
+        lower bound of its packets.
         """
 
     @_builtins.property

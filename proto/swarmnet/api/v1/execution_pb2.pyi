@@ -51,7 +51,7 @@ class ExecSpec(_message.Message):
     """end the session with exit_code 0 once the command has started; excludes stdin and tty"""
     port: _builtins.int
     """Connect to this TCP port in the task instead of running a command, and exchange Segments. `ref` may also
-    be a service. Excludes a command's options. Needs cluster version 0.6.
+    be a service. Excludes a command's options.
     """
     check_only: _builtins.bool
     """with `port`: find a task, then end without connecting"""

@@ -113,11 +113,11 @@ class NodeFlows(_message.Message):
     skipped_packets: _builtins.int
     """not counted in any flow, because a limit was reached"""
     archived: _builtins.bool
-    """the node keeps flows after their tasks have ended; false before 0.4.0"""
+    """the node keeps flows after their tasks have ended"""
     unsaved: _builtins.bool
     """it cannot write them to its disk"""
     cleared: _builtins.bool
-    """it has erased the flows as asked; false before 0.5.0"""
+    """it has erased the flows as asked"""
     @_builtins.property
     def flows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Flow]: ...
     @_builtins.property

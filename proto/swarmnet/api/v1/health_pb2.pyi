@@ -315,7 +315,7 @@ class Reach(_message.Message):
     denied_by_policy: _builtins.bool
     """not tested: no rule allows ICMP between the two nodes' tasks"""
     loss_percent: _builtins.int
-    """with `answered`: the share of small packets without a reply. Since 0.7.0"""
+    """with `answered`: the share of small packets without a reply"""
     @_builtins.property
     def round_trip(self) -> _duration_pb2.Duration:
         """the shortest round-trip time"""

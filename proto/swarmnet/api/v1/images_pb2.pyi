@@ -36,14 +36,14 @@ class ImagesQuestion(_message.Message):
     remove: _builtins.str
     """an image to remove first; fails while a task uses it"""
     without_sizes: _builtins.bool
-    """list the images without measuring them. Since 0.7.0"""
+    """list the images without measuring them"""
     @_builtins.property
     def portion(self) -> Global___ImagePortion:
         """the next chunk of an archive; the response then has only `load`"""
 
     @_builtins.property
     def prune(self) -> Global___ImagePrune:
-        """the response then has only `pruned`; ignored before 0.4.0"""
+        """the response then has only `pruned`"""
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ class Image(_message.Message):
     id: _builtins.str
     """the digest of its configuration, as in Docker; empty for a plain file tree"""
     size_bytes: _builtins.int
-    """its size on disk, packed and unpacked; packed only before 0.4.0"""
+    """its size on disk, packed and unpacked"""
     node_id: _builtins.str
     hostname: _builtins.str
     """the node's hostname"""

@@ -339,7 +339,7 @@ class LocalInfo(_message.Message):
     data_path_port: _builtins.int
     """worker: as in Cluster"""
     has_lanes: _builtins.bool
-    """worker: it is on a network with lanes. Since 0.5.0"""
+    """worker: it is on a network with lanes"""
     local_address: _builtins.str
     """manager: the host:port at which its own host reaches its API"""
     cluster_version: _builtins.int
@@ -362,7 +362,7 @@ class LocalInfo(_message.Message):
 
     @_builtins.property
     def version_held_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """manager: the nodes that keep the cluster version down, such as "w2 (0.2, down)" """
+        """manager: the nodes that keep the cluster version down, such as "w2 (0.8, down)" """
 
     @_builtins.property
     def abilities(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.HostAbility]:
@@ -370,7 +370,7 @@ class LocalInfo(_message.Message):
 
     @_builtins.property
     def down_tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DownTask]:
-        """worker in a swarm. Since 0.7.0"""
+        """worker in a swarm"""
 
     def __init__(
         self,
@@ -1223,7 +1223,7 @@ class AttachEvent(_message.Message):
     """why it failed or was stopped; before the end: why it is waiting"""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """in the first event, and before output that follows a gap; since 0.4.0"""
+        """in the first event, and before output that follows a gap"""
 
     def __init__(
         self,

@@ -190,8 +190,7 @@ class LocalServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AttachWith(self, request, context):
-        """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
-        field, answers UNIMPLEMENTED.
+        """Like Attach, and also applies `spec`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -199,7 +198,7 @@ class LocalServicer:
 
     def Signal(self, request, context):
         """Workers only. Sends a signal to the command of an open Attach stream, unless it has ended. NOT_FOUND for an
-        unknown run_id; FAILED_PRECONDITION if the command has not started. Since 0.6.0.
+        unknown run_id; FAILED_PRECONDITION if the command has not started.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1056,7 +1055,7 @@ class ImageStore:
 class NodeTasksStub:
     """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
     separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
-    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    and except for GetTaskHost until the worker has an assignment, as after a reboot.
     """
 
     def __init__(self, channel):
@@ -1090,7 +1089,7 @@ class NodeTasksStub:
 class NodeTasksServicer:
     """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
     separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
-    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    and except for GetTaskHost until the worker has an assignment, as after a reboot.
     """
 
     def GetTaskHost(self, request, context):
@@ -1154,7 +1153,7 @@ def add_NodeTasksServicer_to_server(servicer, server):
 class NodeTasks:
     """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
     separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
-    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    and except for GetTaskHost until the worker has an assignment, as after a reboot.
     """
 
     @staticmethod

@@ -75,12 +75,10 @@ class LocalStub:
     attachable.
     """
     AttachWith: _grpc.UnaryStreamMultiCallable[_local_pb2.AttachRequest, _local_pb2.AttachEvent]
-    """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
-    field, answers UNIMPLEMENTED.
-    """
+    """Like Attach, and also applies `spec`."""
     Signal: _grpc.UnaryUnaryMultiCallable[_local_pb2.SignalRequest, _local_pb2.SignalResponse]
     """Workers only. Sends a signal to the command of an open Attach stream, unless it has ended. NOT_FOUND for an
-    unknown run_id; FAILED_PRECONDITION if the command has not started. Since 0.6.0.
+    unknown run_id; FAILED_PRECONDITION if the command has not started.
     """
     Monitor: _grpc.UnaryStreamMultiCallable[_local_pb2.MonitorRequest, _local_pb2.MonitorLine]
     """Streams the daemon's recent log lines and, with `follow`, new ones."""
@@ -129,12 +127,10 @@ class LocalAsyncStub(LocalStub):
     attachable.
     """
     AttachWith: _aio.UnaryStreamMultiCallable[_local_pb2.AttachRequest, _local_pb2.AttachEvent]  # type: ignore[assignment]
-    """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
-    field, answers UNIMPLEMENTED.
-    """
+    """Like Attach, and also applies `spec`."""
     Signal: _aio.UnaryUnaryMultiCallable[_local_pb2.SignalRequest, _local_pb2.SignalResponse]  # type: ignore[assignment]
     """Workers only. Sends a signal to the command of an open Attach stream, unless it has ended. NOT_FOUND for an
-    unknown run_id; FAILED_PRECONDITION if the command has not started. Since 0.6.0.
+    unknown run_id; FAILED_PRECONDITION if the command has not started.
     """
     Monitor: _aio.UnaryStreamMultiCallable[_local_pb2.MonitorRequest, _local_pb2.MonitorLine]  # type: ignore[assignment]
     """Streams the daemon's recent log lines and, with `follow`, new ones."""
@@ -246,9 +242,7 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.AttachRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_local_pb2.AttachEvent], _abc.AsyncIterator[_local_pb2.AttachEvent]]:
-        """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
-        field, answers UNIMPLEMENTED.
-        """
+        """Like Attach, and also applies `spec`."""
 
     @_abc_1.abstractmethod
     def Signal(
@@ -257,7 +251,7 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.SignalResponse, _abc.Awaitable[_local_pb2.SignalResponse]]:
         """Workers only. Sends a signal to the command of an open Attach stream, unless it has ended. NOT_FOUND for an
-        unknown run_id; FAILED_PRECONDITION if the command has not started. Since 0.6.0.
+        unknown run_id; FAILED_PRECONDITION if the command has not started.
         """
 
     @_abc_1.abstractmethod
@@ -475,7 +469,7 @@ def add_ImageStoreServicer_to_server(servicer: ImageStoreServicer, server: _typi
 class NodeTasksStub:
     """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
     separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
-    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    and except for GetTaskHost until the worker has an assignment, as after a reboot.
     """
 
     @_typing.overload
@@ -494,7 +488,7 @@ class NodeTasksStub:
 class NodeTasksAsyncStub(NodeTasksStub):
     """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
     separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
-    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    and except for GetTaskHost until the worker has an assignment, as after a reboot.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -509,7 +503,7 @@ class NodeTasksAsyncStub(NodeTasksStub):
 class NodeTasksServicer(metaclass=_abc_1.ABCMeta):
     """Served by a worker on the same socket, without a manager: the tasks that are assigned to this node. It is
     separate from Control, so that no caller mistakes them for the swarm's. FAILED_PRECONDITION outside a swarm,
-    and except for GetTaskHost until the worker has an assignment, as after a reboot. Since 0.7.0.
+    and except for GetTaskHost until the worker has an assignment, as after a reboot.
     """
 
     @_abc_1.abstractmethod

@@ -43,7 +43,7 @@ class Roles(_message.Message):
     reader: _builtins.bool
     """swarmnet-reader: a read-only client; fields marked debug_redact are redacted in its responses"""
     image_updater: _builtins.bool
-    """a swarmnet-reader with Client.update_images, which the rpc's handler checks. Since 0.6.0"""
+    """a swarmnet-reader with Client.update_images, which the rpc's handler checks."""
     def __init__(
         self,
         *,

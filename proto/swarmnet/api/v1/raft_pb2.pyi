@@ -203,7 +203,7 @@ class RaftHello(_message.Message):
     DOUBLE_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     speaker: _builtins.bytes
-    """random ID of the sender's process; empty from 0.1.0"""
+    """random ID of the sender's process"""
     recalls: _builtins.bool
     """the sender is recovering an outdated state directory"""
     double: _builtins.str
@@ -343,7 +343,7 @@ class RaftMessage(_message.Message):
     def introduction(self) -> Global___RaftIntroduction: ...
     @_builtins.property
     def age(self) -> Global___RaftAge:
-        """The sender's age, for rollback detection. It accompanies a pre_vote for term 0, which 0.1.0 ignores. It
+        """The sender's age, for rollback detection. It accompanies a pre_vote for term 0. It
         is the first message on each connection and is repeated while the age grows.
         """
 

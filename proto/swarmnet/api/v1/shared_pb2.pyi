@@ -146,7 +146,7 @@ class SharedHost(_message.Message):
     data_path_udp: _builtins.bool
     """ESP in UDP, both ways"""
     path_probes: _builtins.bool
-    """it sends path probes; since 0.4.0"""
+    """it sends path probes"""
     version: _builtins.str
     """of its worker; this and the following fields are since 0.8.0"""
     pair_key: _builtins.bytes

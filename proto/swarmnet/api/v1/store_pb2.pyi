@@ -458,7 +458,7 @@ class SlotHomes(_message.Message):
     HAS_LEFT_FIELD_NUMBER: _builtins.int
     DIRECTORIES_FIELD_NUMBER: _builtins.int
     has_left: _builtins.bool
-    """`left` is complete; false from 0.6.0"""
+    """`left` is complete; earlier releases stored false"""
     @_builtins.property
     def homes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotHome]: ...
     @_builtins.property

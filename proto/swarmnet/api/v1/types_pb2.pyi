@@ -100,27 +100,27 @@ class _ConditionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conditi
     CONDITION_KIND_QUOTA: _ConditionKind.ValueType  # 6
     """the quota `subject` has dropped packets in the last minutes"""
     CONDITION_KIND_TUNNEL_FAILED: _ConditionKind.ValueType  # 7
-    """this node cannot set up its tunnel to the peer; `subject` says why. Since 0.5.0"""
+    """this node cannot set up its tunnel to the peer; `subject` says why"""
     CONDITION_KIND_LANES_UNUSED: _ConditionKind.ValueType  # 8
     """Some lanes to the peer are not used. `subject` is "release", "nat", "option" or "blocked"; the last has the
-    lanes' source ports on a second line. Since 0.5.0
+    lanes' source ports on a second line.
     """
     CONDITION_KIND_PUBLIC_ADDRESS_DIFFERS: _ConditionKind.ValueType  # 9
-    """This node's session comes from `subject`, which is not the public address that it advertises. Since 0.6.0"""
+    """This node's session comes from `subject`, which is not the public address that it advertises."""
     CONDITION_KIND_PUBLIC_ADDRESS_UNKNOWN: _ConditionKind.ValueType  # 10
-    """This node should follow its public address, but its session does not show one. Since 0.6.0"""
+    """This node should follow its public address, but its session does not show one."""
     CONDITION_KIND_PLAINTEXT: _ConditionKind.ValueType  # 160
-    """Plaintext of the encrypted `network` keeps arriving from `peer_address`, and is dropped. Since 0.6.0"""
+    """Plaintext of the encrypted `network` keeps arriving from `peer_address`, and is dropped."""
     CONDITION_KIND_MODULE_BLOCKED: _ConditionKind.ValueType  # 180
     """Encrypted networks need the kernel module `subject`, which is loaded but will be blocked at the next boot. A second
-    line names the setting. Since 0.7.0
+    line names the setting.
     """
     CONDITION_KIND_CANNOT_RUN_TASKS: _ConditionKind.ValueType  # 181
-    """No task can start on this node. `subject` is the reason, with the remedy on a second line. Since 0.7.0"""
+    """No task can start on this node. `subject` is the reason, with the remedy on a second line."""
     CONDITION_KIND_UNKILLABLE_TASK: _ConditionKind.ValueType  # 182
-    """processes of the task with the id `subject` outlive SIGKILL. Since 0.7.0"""
+    """processes of the task with the id `subject` outlive SIGKILL"""
     CONDITION_KIND_PACKET_LOSS: _ConditionKind.ValueType  # 183
-    """many of the peer's probes are lost, but not all. Since 0.7.0"""
+    """many of the peer's probes are lost, but not all"""
     CONDITION_KIND_WRONG_SOURCE: _ConditionKind.ValueType  # 190
     """Frames of the unencrypted `network` are dropped, because they come from another address than that of the node to
     which their task's address is bound. `peer_node_id` and `peer_address` are set if known. Since 0.8.0
@@ -148,27 +148,27 @@ CONDITION_KIND_ROUTE_OVERLAP: ConditionKind.ValueType  # 5
 CONDITION_KIND_QUOTA: ConditionKind.ValueType  # 6
 """the quota `subject` has dropped packets in the last minutes"""
 CONDITION_KIND_TUNNEL_FAILED: ConditionKind.ValueType  # 7
-"""this node cannot set up its tunnel to the peer; `subject` says why. Since 0.5.0"""
+"""this node cannot set up its tunnel to the peer; `subject` says why"""
 CONDITION_KIND_LANES_UNUSED: ConditionKind.ValueType  # 8
 """Some lanes to the peer are not used. `subject` is "release", "nat", "option" or "blocked"; the last has the
-lanes' source ports on a second line. Since 0.5.0
+lanes' source ports on a second line.
 """
 CONDITION_KIND_PUBLIC_ADDRESS_DIFFERS: ConditionKind.ValueType  # 9
-"""This node's session comes from `subject`, which is not the public address that it advertises. Since 0.6.0"""
+"""This node's session comes from `subject`, which is not the public address that it advertises."""
 CONDITION_KIND_PUBLIC_ADDRESS_UNKNOWN: ConditionKind.ValueType  # 10
-"""This node should follow its public address, but its session does not show one. Since 0.6.0"""
+"""This node should follow its public address, but its session does not show one."""
 CONDITION_KIND_PLAINTEXT: ConditionKind.ValueType  # 160
-"""Plaintext of the encrypted `network` keeps arriving from `peer_address`, and is dropped. Since 0.6.0"""
+"""Plaintext of the encrypted `network` keeps arriving from `peer_address`, and is dropped."""
 CONDITION_KIND_MODULE_BLOCKED: ConditionKind.ValueType  # 180
 """Encrypted networks need the kernel module `subject`, which is loaded but will be blocked at the next boot. A second
-line names the setting. Since 0.7.0
+line names the setting.
 """
 CONDITION_KIND_CANNOT_RUN_TASKS: ConditionKind.ValueType  # 181
-"""No task can start on this node. `subject` is the reason, with the remedy on a second line. Since 0.7.0"""
+"""No task can start on this node. `subject` is the reason, with the remedy on a second line."""
 CONDITION_KIND_UNKILLABLE_TASK: ConditionKind.ValueType  # 182
-"""processes of the task with the id `subject` outlive SIGKILL. Since 0.7.0"""
+"""processes of the task with the id `subject` outlive SIGKILL"""
 CONDITION_KIND_PACKET_LOSS: ConditionKind.ValueType  # 183
-"""many of the peer's probes are lost, but not all. Since 0.7.0"""
+"""many of the peer's probes are lost, but not all"""
 CONDITION_KIND_WRONG_SOURCE: ConditionKind.ValueType  # 190
 """Frames of the unencrypted `network` are dropped, because they come from another address than that of the node to
 which their task's address is bound. `peer_node_id` and `peer_address` are set if known. Since 0.8.0
@@ -601,11 +601,11 @@ class _TaskReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskReason
     TASK_REASON_STARTING: _TaskReason.ValueType  # 4
     """PREPARING: its process runs, but has not passed its health check"""
     TASK_REASON_VOLUME: _TaskReason.ValueType  # 5
-    """PENDING: it waits because of its storage. REJECTED: its node lacks `expected_data`. Since 0.7.0"""
+    """PENDING: it waits because of its storage. REJECTED: its node lacks `expected_data`"""
     TASK_REASON_ADDRESS: _TaskReason.ValueType  # 6
-    """NEW: it cannot get an address on one of its networks. Since 0.7.0"""
+    """NEW: it cannot get an address on one of its networks"""
     TASK_REASON_NO_NODE: _TaskReason.ValueType  # 7
-    """PENDING: no node can take it. Since 0.7.0"""
+    """PENDING: no node can take it"""
 
 class TaskReason(_TaskReason, metaclass=_TaskReasonEnumTypeWrapper):
     """The ordinary steps that a task's message can report."""
@@ -620,11 +620,11 @@ TASK_REASON_PULLING: TaskReason.ValueType  # 3
 TASK_REASON_STARTING: TaskReason.ValueType  # 4
 """PREPARING: its process runs, but has not passed its health check"""
 TASK_REASON_VOLUME: TaskReason.ValueType  # 5
-"""PENDING: it waits because of its storage. REJECTED: its node lacks `expected_data`. Since 0.7.0"""
+"""PENDING: it waits because of its storage. REJECTED: its node lacks `expected_data`"""
 TASK_REASON_ADDRESS: TaskReason.ValueType  # 6
-"""NEW: it cannot get an address on one of its networks. Since 0.7.0"""
+"""NEW: it cannot get an address on one of its networks"""
 TASK_REASON_NO_NODE: TaskReason.ValueType  # 7
-"""PENDING: no node can take it. Since 0.7.0"""
+"""PENDING: no node can take it"""
 Global___TaskReason: _TypeAlias = TaskReason  # noqa: Y015
 
 class _StandIn:
@@ -906,8 +906,8 @@ class Cluster(_message.Message):
     stranded: _builtins.bool
     """workers that do not reconnect now are to be marked as stranded"""
     cluster_version: _builtins.int
-    """The newest release that every node supports, as 1000 * major + minor: 3 is 0.3. It rises when all managers and workers
-    support a higher one, and never falls. Older nodes are refused. 0 until a manager of 0.3.0 or later has led.
+    """The newest release that every node supports, as 1000 * major + minor: 9 is 0.9. It rises when all managers and workers
+    support a higher one, and never falls. Older nodes are refused. 0 in state format 1.
     """
     data_path_port: _builtins.int
     """UDP port of unencrypted networks; 0 = 4789"""
@@ -957,7 +957,7 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def root_issues_since(self) -> _timestamp_pb2.Timestamp:
-        """when the last completed root rotation began; certificates issued earlier are no longer trusted. Since 0.5.0."""
+        """when the last completed root rotation began; certificates issued earlier are no longer trusted."""
 
     def __init__(
         self,
@@ -1134,16 +1134,16 @@ class Client(_message.Message):
     read_only: _builtins.bool
     """its role is swarmnet-reader"""
     made_by: _builtins.str
-    """the client or host that created it; empty = created by 0.1.0"""
+    """the client or host that created it; empty if an earlier release did not store it"""
     removed: _builtins.bool
     """all its certificates are refused"""
     locked_out: _builtins.bool
-    """in responses: it did not renew during a root rotation. Since 0.5.0."""
+    """in responses: it did not renew during a root rotation."""
     update_images: _builtins.str
-    """the stack on which this read-only client may call UpdateServiceImage. Since 0.6.0"""
+    """the stack on which this read-only client may call UpdateServiceImage"""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp:
-        """for a client created by 0.1.0, the time of its first call"""
+        """if `made_by` is empty, the time of its first call"""
 
     @_builtins.property
     def renewed_at(self) -> _timestamp_pb2.Timestamp:
@@ -1368,11 +1368,9 @@ class NodeCapabilities(_message.Message):
     docker_driver: _builtins.bool
     """it is a Docker engine's network driver, so it is told of attachable networks"""
     cluster_version: _builtins.int
-    """The highest Cluster.cluster_version that the node supports; 0 from 0.1.0 and 0.2.0. The only capability of a manager.
-    It is a capability because leaders of those releases, too, store what a worker sends here.
-    """
+    """The highest Cluster.cluster_version that the node supports. The only capability of a manager."""
     departure: Global___Departure.ValueType
-    """announced by the worker, and cleared by its next start. Since 0.6.0"""
+    """announced by the worker, and cleared by its next start"""
     @_builtins.property
     def images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """names in the worker's image store; always includes "host" """
@@ -1395,7 +1393,7 @@ class NodeCapabilities(_message.Message):
 
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeCondition]:
-        """at most 32 of each kind; since 0.4.0"""
+        """at most 32 of each kind"""
 
     @_builtins.property
     def routes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1403,11 +1401,11 @@ class NodeCapabilities(_message.Message):
 
     @_builtins.property
     def abilities(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostAbility]:
-        """What the host can do. `esp`, `esp_reason` and `features` repeat parts of it for older readers. Since 0.6.0"""
+        """What the host can do. `esp`, `esp_reason` and `features` repeat parts of it for older readers."""
 
     @_builtins.property
     def volumes(self) -> Global___VolumeReport:
-        """a promoted node keeps its last report. Since 0.7.0"""
+        """a promoted node keeps its last report"""
 
     def __init__(
         self,
@@ -1854,7 +1852,7 @@ class Node(_message.Message):
     data_path_address: _builtins.str
     """worker: source of its VXLAN and ESP packets"""
     fenced: _builtins.bool
-    """set only by leaders before 0.4.0, at a rotation's deadline: no keys, no tasks until it registers again"""
+    """only earlier releases stored it, at a rotation's deadline: no keys, no tasks until it registers again"""
     bootstrap_address: _builtins.str
     """manager: host:port that serves the root certificate and accepts CSRs"""
     certificate_generation: _builtins.int
@@ -1886,31 +1884,31 @@ class Node(_message.Message):
     lock_generation: _builtins.int
     """manager: the Cluster.lock_generation that its disk reflects"""
     pair_key: _builtins.bytes
-    """worker: X25519 public key, separate from its certificate; empty from 0.1.0"""
+    """worker: X25519 public key, separate from its certificate"""
     key_derivation: Global___KeyDerivation.ValueType
-    """manager: GOSSIP from 0.2.0 on, which distinguishes it from 0.1.0"""
+    """manager: always GOSSIP, which 0.8.0 reads"""
     signing_key: _builtins.bytes
-    """worker: Ed25519 public key that verifies its gossip data; empty from 0.1.0"""
+    """worker: Ed25519 public key that verifies its gossip data"""
     listed_keys_stale: _builtins.bool
     """the state was restored: the node may report a newer certificate"""
     signs_hello: _builtins.bool
     """worker: its last Hello had a proof"""
     data_path_translated: _builtins.bool
-    """worker: data_path_address is not its host's, but its NAT's. Since 0.5.0"""
+    """worker: data_path_address is not its host's, but its NAT's"""
     nat_address: _builtins.str
-    """worker: the source of its session, if its host lacks that address. Since 0.5.0"""
+    """worker: the source of its session, if its host lacks that address"""
     absence: Global___Absence.ValueType
-    """worker: why it is not ready. Since 0.6.0"""
+    """worker: why it is not ready"""
     stand_in_node_id: _builtins.str
     """with ABSENCE_EXCUSED: the worker that runs extra tasks in its place, if any"""
     refused: _builtins.bool
-    """the managers refuse its connection, and `message` says why. Since 0.6.0"""
+    """the managers refuse its connection, and `message` says why"""
     message_crc: _builtins.int
     """CRC-32 of the message that `absence` and `refused` were written with. They are void if it does not match:
-    an older manager rewrites the message and keeps fields that it does not know. Since 0.6.0.
+    an older manager rewrites the message and keeps fields that it does not know.
     """
     volumes_awaited: _builtins.bool
-    """worker: it has not connected since the swarm was recovered. Since 0.7.0"""
+    """worker: it has not connected since the swarm was recovered"""
     host_runs: _builtins.bool
     """Worker that is down: its host still answers, so its tasks may still run. Probed only if one of them writes data. Since 0.9.0"""
     has_one_role: _builtins.bool
@@ -1935,7 +1933,7 @@ class Node(_message.Message):
 
     @_builtins.property
     def last_networks(self) -> Global___LastNetworks:
-        """worker that is down; unset: it may have any network. Since 0.6.0"""
+        """worker that is down; unset: it may have any network"""
 
     @_builtins.property
     def recovered_in_use(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2134,7 +2132,7 @@ class Network(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def narrow_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """the nodes that keep its automatic MTU below 1280 while others allow more, at most 32; since 0.5.0"""
+        """the nodes that keep its automatic MTU below 1280 while others allow more, at most 32"""
 
     @_builtins.property
     def sent_spec(self) -> Global___NetworkSpec:
@@ -2142,7 +2140,7 @@ class Network(_message.Message):
 
     @_builtins.property
     def encrypting(self) -> Global___Encrypting:
-        """Changes of a running network (core/network/changes/steps.py). Since 0.5.0.
+        """Changes of a running network (core/network/changes/steps.py).
         set from UpdateNetwork's `encrypted` until no node can send plaintext
         """
 
@@ -2156,7 +2154,7 @@ class Network(_message.Message):
 
     @_builtins.property
     def lane_indices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """with the option `lanes`: each lane's index, used as `index` is. Since 0.5.0"""
+        """with the option `lanes`: each lane's index, used as `index` is"""
 
     def __init__(
         self,
@@ -2888,7 +2886,7 @@ class PublishedPort(_message.Message):
     """ingress mode: tasks see the client's address, not the routing mesh's"""
     @_builtins.property
     def allow_from(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """the CIDRs of the clients that may connect; empty = all. Since 0.4.0"""
+        """the CIDRs of the clients that may connect; empty = all"""
 
     def __init__(
         self,
@@ -3073,7 +3071,7 @@ Global___DnsConfig: _TypeAlias = DnsConfig  # noqa: Y015
 
 @_typing.final
 class FixedAddress(_message.Message):
-    """the address of a service's single task on one network. Since 0.6.0"""
+    """the address of a service's single task on one network"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3209,7 +3207,7 @@ class ServiceSpec(_message.Message):
     """run an init as PID 1, which forwards signals and reaps zombies"""
     no_init: _builtins.bool
     """Run the command itself as PID 1, unless `init` is set. With neither, the process executor runs an init if the
-    command is not one. Since 0.4.0.
+    command is not one.
     """
     registry_auth: _builtins.str
     """set by the managers: id of the credentials for pulling the image"""
@@ -3234,7 +3232,7 @@ class ServiceSpec(_message.Message):
     loaded image.
     """
     stateful: _builtins.bool
-    """True: a slot never runs twice, and never leaves its named local volumes. Refused with start-first. Since 0.6.0.
+    """True: a slot never runs twice, and never leaves its named local volumes. Refused with start-first.
     Unset: that holds for a single replica that writes to a node's own named volume; see ServiceView.stateful.
     False: its tasks may start without their data. Since 0.9.0. Changing it replaces no tasks.
     """
@@ -3334,7 +3332,7 @@ class ServiceSpec(_message.Message):
 
     @_builtins.property
     def allow_to(self) -> _containers.RepeatedCompositeFieldContainer[Global___EgressRule]:
-        """The connections that the service may open to the outside. Changing them replaces no tasks. Since 0.4.0."""
+        """The connections that the service may open to the outside. Changing them replaces no tasks."""
 
     @_builtins.property
     def platforms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -3342,12 +3340,12 @@ class ServiceSpec(_message.Message):
 
     @_builtins.property
     def image_platforms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Set by the managers: the platforms of that digest, which apply if `platforms` is empty. Since 0.4.0."""
+        """Set by the managers: the platforms of that digest, which apply if `platforms` is empty."""
 
     @_builtins.property
     def addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___FixedAddress]:
         """Reserved for the service, also without replicas. Needs replicated mode, at most one replica, and stop-first.
-        A taken address fails with ALREADY_EXISTS. Since 0.6.0.
+        A taken address fails with ALREADY_EXISTS.
         """
 
     def __init__(
@@ -3542,7 +3540,7 @@ class UpdateStatus(_message.Message):
     failures: _builtins.int
     """new tasks of this update that failed and were replaced"""
     postponed: _builtins.str
-    """why some slots keep their outdated tasks for now. Since 0.7.0"""
+    """why some slots keep their outdated tasks for now"""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -3633,16 +3631,16 @@ class Service(_message.Message):
     def sent_spec(self) -> Global___ServiceSpec:
         """`spec` exactly as the client sent it: without defaults, with names where it gave names, and without
         `as_given`. A rollback restores the earlier one, and ScaleService changes the replicas in both. Unset if
-        the managers created the service, or if the spec was stored while the swarm had a 0.1.0 manager.
+        the managers created the service, or if an earlier release did not store it.
         """
 
     @_builtins.property
     def upcoming_addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___FixedAddress]:
-        """from the last request that had a free one. Since 0.6.0"""
+        """from the last request that had a free one"""
 
     @_builtins.property
     def stack_file(self) -> Global___StackFile:
-        """from the last request that had one. Since 0.7.0"""
+        """from the last request that had one"""
 
     @_builtins.property
     def chosen_copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChosenCopy]:
@@ -3806,7 +3804,7 @@ Global___Attachment: _TypeAlias = Attachment  # noqa: Y015
 
 @_typing.final
 class NetworkEndpoint(_message.Message):
-    """An endpoint that is stored by itself, from cluster version 0.3 on. Its node holds the network's keys until
+    """An endpoint that is stored by itself. Its node holds the network's keys until
     it is removed or its owner ends. The endpoints of a task are derived from the task instead.
     """
 
@@ -3984,32 +3982,32 @@ class Task(_message.Message):
     """a lease whose container has stopped, kept for its restart; never listed"""
     unreachable: _builtins.bool
     """Its node is silent, so `state` is only the last report, and the task does not count as running. `message`
-    says what it waits for. The node's next report of the task clears this. Since 0.6.0.
+    says what it waits for. The node's next report of the task clears this.
     """
     stand_in: Global___StandIn.ValueType
-    """set while its slot also has an unreachable task. Since 0.6.0"""
+    """set while its slot also has an unreachable task"""
     host_restarted: _builtins.bool
-    """it is SHUTDOWN because its host shut down or lost power. Since 0.6.0"""
+    """it is SHUTDOWN because its host shut down or lost power"""
     eviction: Global___Eviction.ValueType
-    """why it runs only until another task can take over. Since 0.6.0"""
+    """why it runs only until another task can take over"""
     restored: _builtins.bool
-    """it was running in a state that the swarm was restored from. Since 0.6.0"""
+    """it was running in a state that the swarm was restored from"""
     reason: Global___TaskReason.ValueType
-    """what `message` reports. Since 0.6.0"""
+    """what `message` reports"""
     message_crc: _builtins.int
-    """with `reason`: as in Node. Since 0.6.0"""
+    """with `reason`: as in Node"""
     chosen_node_id: _builtins.str
-    """the node whose copy of its volume an operator chose. Since 0.7.0"""
+    """the node whose copy of its volume an operator chose"""
     volume_warning: _builtins.str
-    """it got an empty volume, or became a second writer. Since 0.7.0"""
+    """it got an empty volume, or became a second writer"""
     host_fault: _builtins.bool
-    """it is REJECTED through its host's fault, which is no failure of its own. Since 0.7.0"""
+    """it is REJECTED through its host's fault, which is no failure of its own"""
     unkillable: _builtins.bool
-    """it is `unreachable`, or ORPHANED, because it outlives SIGKILL. Since 0.7.0"""
+    """it is `unreachable`, or ORPHANED, because it outlives SIGKILL"""
     eviction_wait: _builtins.str
-    """while a stateful task is evicted and should run: why it may not stop yet. Since 0.7.0"""
+    """while a stateful task is evicted and should run: why it may not stop yet"""
     eviction_wait_is_quorum: _builtins.bool
-    """with `eviction_wait`: other slots of its service are down. Since 0.7.0"""
+    """with `eviction_wait`: other slots of its service are down"""
     accepts_empty: _builtins.bool
     """an operator lets it start although its data is gone. Since 0.8.0"""
     lacks_engine: _builtins.bool
@@ -4039,7 +4037,7 @@ class Task(_message.Message):
     @_builtins.property
     def left_behind(self) -> Global___LocalVolumes:
         """Its slot moved away from local volumes. Later tasks of the slot have this too, until an update replaces
-        them. Since 0.6.0.
+        them.
         """
 
     @_builtins.property
@@ -4048,7 +4046,7 @@ class Task(_message.Message):
 
     @_builtins.property
     def local_restarts(self) -> Global___LocalRestarts:
-        """unset if there were none. Since 0.7.0"""
+        """unset if there were none"""
 
     @_builtins.property
     def preparation(self) -> Global___Preparation:
@@ -4346,7 +4344,7 @@ class Epoch(_message.Message):
     @_builtins.property
     def missed_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The indices of the holders, up or down, that had not acknowledged this epoch when it came into use. Each is
-        removed once it sends with the current epoch. KeyView.down interprets this. Since 0.7.0.
+        removed once it sends with the current epoch. KeyView.down interprets this.
         """
 
     def __init__(
@@ -4423,7 +4421,7 @@ class KeyScope(_message.Message):
     again: _builtins.bool
     """another rotation was requested during this one"""
     again_reason: _builtins.str
-    """reason for that request; empty if a 0.1.0 manager took it"""
+    """reason for that request; empty if an earlier release did not store it"""
     paired_from: _builtins.int
     """in a cluster store: the first epoch that uses pair keys; 0 = none. Since 0.8.0."""
     @_builtins.property
@@ -4445,7 +4443,7 @@ class KeyScope(_message.Message):
     @_builtins.property
     def deferred_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The indices of the holders that were down when an endpoint of one was retired. If there are any, a rotation
-        starts once no holder is silent, or one of these is removed. Every new epoch clears them. Since 0.6.0.
+        starts once no holder is silent, or one of these is removed. Every new epoch clears them.
         """
 
     def __init__(

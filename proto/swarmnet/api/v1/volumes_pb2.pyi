@@ -131,7 +131,7 @@ class Volume(_message.Message):
 
     @_builtins.property
     def last_used_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """the slots that last wrote to it, such as db.1. Since 0.7.0"""
+        """the slots that last wrote to it, such as db.1"""
 
     @_builtins.property
     def containers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
