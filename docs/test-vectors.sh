@@ -249,7 +249,6 @@ expand() {                                                       # secret, label
   hkdf "$secret" '' "$info" "$length"
 }
 esp() { expand "$1" 'swarmnet/1 esp' 36 "${@:2}"; }             # secret, scope, epoch, source, destination
-gossip() { expand "$1" 'swarmnet/1 gossip' 32 "${@:2}"; }       # secret, scope, epoch, sender
 for epoch in 1 17; do
   for pair in "$source $destination" "$destination $source"; do
     read -r from to <<<"$pair"
@@ -276,10 +275,6 @@ case_ 'esp fallback key' "secret=$secret" "scope=$network" epoch=17 "source=$fro
 case_ 'esp lane key' "secret=$secret" "scope=$network" epoch=17 "source=$from" "destination=$to" lane=12 \
   "pair_secret=$shared" "key_and_salt=$(expand "$secret" 'swarmnet/1 lane esp' 36 "$network" 17 "$from" "$to" 12)" \
   "pair_key_and_salt=$(expand "$secret$shared" 'swarmnet/1 lane esp pair' 36 "$network" 17 "$from" "$to" 12)"
-for scope in gossip "$network"; do
-  out=$(gossip "$secret" "$scope" 17 "$source")
-  case_ 'gossip key' "secret=$secret" "scope=$scope" epoch=17 "sender=$source" "key=$out"
-done
 
 # Gossip between the same two nodes, whose keys the managers have signed.
 managers=$(sequence 0x40 32)
@@ -326,19 +321,6 @@ opened=$(gcm_open "${out:0:64}" "${out:64}${packet:16:16}" "${packet:32}" "${pac
 [ "${opened:16:44}" = "$(text 'swarmnet test vector 1')" ] || { echo 'the packet opens to something else' >&2; exit 1; }
 case_ 'esp packet of Linux 6.1' "key=${out:0:64}" "salt=${out:64}" "packet=$packet" \
   "nonce=${out:64}${packet:16:16}" "context=${packet:0:8}00000000${packet:8:8}" "plaintext=$opened"
-
-# --- sealed gossip
-
-for scope in gossip "$network"; do
-  tag=$(sha256 "$(text "swarmnet/1 scope$scope")")
-  from=$(sha256 "$(text "swarmnet/1 sender$source")") to=$(sha256 "$(text "swarmnet/1 sender$destination")")
-  body=$(text 'any body') nonce=$(number 0xb0075eed 4)$(number 4711 8)
-  header=11$(number 17 1)${tag:0:12}${from:0:16}$nonce
-  sealed=$(gcm_seal "$(gossip "$secret" "$scope" 17 "$source")" "$nonce" "$body" "$header${to:0:16}0badb007")
-  case_ 'gossip datagram' "secret=$secret" "scope=$scope" "scope_tag=${tag:0:12}" epoch=17 "sender=$source" \
-    boot=b0075eed counter=4711 "receiver=$destination" receiver_boot=0badb007 "nonce=$nonce" "body=$body" \
-    "message=$header$sealed"
-done
 
 # --- key delivery to a worker
 

@@ -41,7 +41,6 @@ from swarmnet.core.network.gossip.messages import (
     with_signature,
 )
 from swarmnet.core.network.gossip.outbox import SyncRequest
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES, Sealer, receiver
 from swarmnet.core.network.gossip.signatures import Verifier, delta_statement
 from swarmnet.core.network.gossip.table import Delta, Entry
@@ -105,7 +104,6 @@ class FakePeer:
             self.rumor.boot,
             pair_key=managers.pair_key(self.node_id),
             vouched=new_verifier(managers).vouched,
-            derive=gossip_cipher,
         )
         for scope in (GOSSIP_SCOPE, NETWORK):
             self.sealer.set_epochs(current(managers, scope))

@@ -17,7 +17,7 @@ from tests.e2e.labs import run_dir
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.cli.lab.instance import STATE_DIR
-from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, gossip_key, gossip_pair_key
+from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, gossip_pair_key
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.lab import Lab
@@ -53,8 +53,6 @@ class KeyMaterial:
         return pieces
 
     def _derived(self, secret: EpochSecret) -> Iterator[tuple[str, tuple[bytes, ...]]]:
-        for sender in self.nodes:
-            yield f"gossip key of {sender}, epoch {secret.epoch}", _split(gossip_key(secret, sender).reveal())
         for sender, receiver in permutations(self.nodes, 2):
             direction = f"from {sender} to {receiver}, epoch {secret.epoch}"
             yield (

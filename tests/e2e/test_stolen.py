@@ -125,7 +125,7 @@ def secrets_in(state: State, pair_key: bytes) -> Secrets:
         },
         pair_key=pair_key,
         paired=all(
-            epoch.derivation == types.KEY_DERIVATION_PAIRS and not epoch.unpaired
+            epoch.derivation == types.KEY_DERIVATION_PAIRS
             for scope in state.all(types.KeyScope)
             for epoch in scope.epochs
         ),

@@ -5,66 +5,63 @@ SECONDS=600` runs each target for that long.
 """
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
 from random import Random
+from unittest.mock import patch
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.fuzz.rounds import rounds
-from tests.sim.cluster import MANAGERS_KEY, NETWORK, Cluster, scope_epochs, shared_cipher, signed
-from tests.support.permissive import reject_voucher
+from tests.sim.cluster import MANAGERS_KEY, NETWORK, Cluster, sealer, signed, signed_delta, signed_rumor
 
 from swarmnet.api.v1 import gossip_pb2 as pb
 from swarmnet.core.network.endpoints import Endpoint, public_key, verify
-from swarmnet.core.network.gossip import messages, sync
+from swarmnet.core.network.gossip import messages, pairing, sync
 from swarmnet.core.network.gossip.limits import MAX_DATAGRAM_BYTES
 from swarmnet.core.network.gossip.members import State
 from swarmnet.core.network.gossip.messages import DELTA, Ping, PingRequest, frame
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer, receiver
 from swarmnet.core.network.gossip.signatures import Verifier
 from swarmnet.core.network.gossip.wire_ids import Malformed
-from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, EpochSecret
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 
 CHALLENGE = bytes(16)
 
 
-class DecryptionCounter:
-    """Wraps the real ciphers to count decryptions."""
+class CountingCipher:
+    """The real cipher, with a count of all nodes' decryptions."""
 
-    def __init__(self) -> None:
-        self.count = 0
+    count = 0
 
-    def derive(self, secret: EpochSecret, sender: str) -> object:
-        cipher, opened = shared_cipher(secret, sender), self
+    def __init__(self, key: bytes) -> None:
+        self._cipher = AESGCMSIV(key)
+        self.encrypt = self._cipher.encrypt
 
-        class Counting:
-            def encrypt(self, *arguments: bytes) -> bytes:
-                return cipher.encrypt(*arguments)
+    def decrypt(self, *arguments: bytes) -> bytes:
+        CountingCipher.count += 1
+        return self._cipher.decrypt(*arguments)
 
-            def decrypt(self, *arguments: bytes) -> bytes:
-                opened.count += 1
-                return cipher.decrypt(*arguments)
 
-        return Counting()
+@pytest.fixture(autouse=True, scope="module")
+def count_decryptions() -> Iterator[None]:
+    with patch.object(pairing, "AESGCMSIV", CountingCipher):
+        yield
 
 
 class Target:
-    """Node n000 in a running cluster, with the datagrams it received and a count of its decryptions."""
+    """Node n000 in a running cluster, with the datagrams it received."""
 
     def __init__(self) -> None:
         self.recorded: list[bytes] = []
-        self.opened = DecryptionCounter()
         cluster = Cluster(1, 3)
         cluster.on_datagram = lambda source, target, payload: self._record(target, payload)
         self.core = cluster.nodes["n000"].core
-        self.core._sealer.pairing._derive = self.opened.derive  # type: ignore[assignment]
-        self.core._sealer._drop_ciphers()
         cluster.publish("n001", "10.0.1.3")
         cluster.run(4.0)
-        assert self.opened.count > 0
+        assert CountingCipher.count > 0
         self.core._sealer._channels.drop_ciphers(b"")
         self.boots = {member.node_id: member.boot for member in self.core.members()}
         self.cluster = cluster
@@ -98,12 +95,10 @@ class Target:
         for request in self.core.take().syncs:
             self.core.sync_answered(request.ticket, None, 10.0)
 
-    def insider(self, name: str = "n002") -> Sealer:
-        """Return the sealer of a malicious worker, which has all keys and can impersonate any node."""
-        bad = Sealer(name, self.boots[name], pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
+    def insider(self) -> Sealer:
+        """Return the sealer of n002, a malicious worker."""
+        bad = sealer("n002", self.boots["n002"], ["n000"])
         bad._counter = 1 << 40
-        for scope in (GOSSIP_SCOPE, NETWORK):
-            bad.set_epochs(scope_epochs(scope, 1))
         return bad
 
 
@@ -141,10 +136,10 @@ def test_unauthenticated_datagrams_change_nothing() -> None:
     before, samples = node.state(), node.recorded
     for random in rounds():
         junk = mutated(random, samples)
-        dropped, opened = node.dropped(), node.opened.count
+        dropped, opened = node.dropped(), CountingCipher.count
         node.core.receive(junk, 10.0)
         assert node.dropped() == dropped + 1, junk
-        assert node.opened.count <= opened + 1, junk
+        assert CountingCipher.count <= opened + 1, junk
         count += 1
     assert node.state() == before
     assert count > 100
@@ -159,10 +154,10 @@ def test_unauthenticated_sync_requests_change_nothing() -> None:
         junk = mutated(random, [request, reply, *node.recorded])
         if junk == request:
             continue
-        dropped, opened = node.dropped(), node.opened.count
+        dropped, opened = node.dropped(), CountingCipher.count
         assert node.core.receive_sync(junk, CHALLENGE, 10.0) is None, junk
         assert node.dropped() == dropped + 1, junk
-        assert node.opened.count <= opened + 1, junk
+        assert CountingCipher.count <= opened + 1, junk
         count += 1
     assert node.state() == before
     assert count > 100
@@ -181,17 +176,17 @@ def test_unauthenticated_sync_replies_change_nothing() -> None:
         if junk in replies:
             continue
         ticket = node.start_sync(random.choice([GOSSIP_SCOPE, NETWORK]))
-        dropped, opened = node.dropped(), node.opened.count
+        dropped, opened = node.dropped(), CountingCipher.count
         node.core.sync_answered(ticket, junk, 10.0)
         assert node.dropped() == dropped + 1, junk
-        assert node.opened.count <= opened + 1, junk
+        assert CountingCipher.count <= opened + 1, junk
         count += 1
     assert node.state() == before
     assert count > 100
 
 
 def test_authenticated_junk_from_a_member_is_harmless() -> None:
-    """The bodies are decrypted, but none raises, adds an endpoint or takes the node down."""
+    """The bodies are decrypted, and some are validly signed, but none raises or does harm."""
     node, count = Target(), 0
     delta, vector = _delta(*signed("n001", "10.0.1.3")), pb.Vector(owners=[1, 2], times=[3, 4], answer=True)
     rumors = b"".join(map(messages.rumor_frame, node.core.members()))
@@ -212,6 +207,12 @@ def test_authenticated_junk_from_a_member_is_harmless() -> None:
         cluster = scope == GOSSIP_SCOPE
         reply = sync.cluster_body(ticket, 3, [body]) if cluster else sync.network_body(ticket, vector, [body])
         node.core.sync_answered(ticket, bad.seal_reply(scope, reply, to, CHALLENGE), 10.0)
+        node.fail_syncs()
+        node.core._statements.reset_penalties()
+        node.core.receive(bad.seal(NETWORK, signed_delta("n001", mutated(random, [delta])), to), 10.0)
+        with contextlib.suppress(Malformed):
+            for rumor in messages.parse_cluster(mutated(random, [rumors]))[1]:
+                node.core.receive(bad.seal(GOSSIP_SCOPE, messages.rumor_frame(signed_rumor(rumor)), to), 10.0)
         node.fail_syncs()
         count += 1
     assert {each.ip.compressed for each in node.core.endpoints(NETWORK)} <= {"10.0.1.3"}

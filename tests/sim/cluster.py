@@ -2,27 +2,25 @@
 
 import heapq
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import lru_cache
 from ipaddress import ip_address
 from itertools import count
 from math import inf
 from random import Random
 
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from tests.sim.gossip_wire import SEGMENTS_S, Wire
 
 from swarmnet.core.network.endpoints import Endpoint, mac_of, public_key, sign
 from swarmnet.core.network.gossip import messages
-from swarmnet.core.network.gossip.members import State
+from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.outbox import Event, SyncRequest
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.protocol import Gossip
-from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES, HEADER_BYTES, receiver
-from swarmnet.core.network.gossip.signatures import Verifier
+from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES, HEADER_BYTES, Sealer, receiver
+from swarmnet.core.network.gossip.signatures import Verifier, delta_statement, statement
 from swarmnet.core.network.gossip.timing import Timing
 from swarmnet.core.network.gossip.wire_ids import scope_tag
-from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, Derivation, EpochSecret
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.vouchers import vouch
@@ -41,7 +39,7 @@ def _epoch_secret(scope: str, number: int) -> EpochSecret:
 @lru_cache(4096)
 def pair_key(name: str) -> PairKey:
     # X25519 ignores the low bits of the first byte, so "a" and "b" would be one key without the prefix.
-    return PairKey(SecretBytes(f".{name}".encode().ljust(32, b".")))
+    return PairKey(SecretBytes(f".{name}".encode().ljust(32, b".")[:32]))
 
 
 @lru_cache(4096)
@@ -49,17 +47,32 @@ def voucher(name: str) -> bytes:
     return vouch(MANAGERS_KEY, name, pair_key(name).public, pair_key(name).signing_key)
 
 
-def paired_epochs(*numbers: int, unpaired: Iterable[str] = (), since: int = 1, current: int = 0) -> Epochs:
-    """Return epochs of the scope "gossip" that pair all nodes except `unpaired`, from epoch `since` on."""
-    made = scope_epochs(GOSSIP_SCOPE, *numbers, current=current or None)
+def signed_rumor(rumor: Rumor) -> Rumor:
+    """Return the rumor with its member's voucher and signature."""
+    signature = pair_key(rumor.node_id).sign(statement(rumor, left=rumor.state is State.LEFT))
+    return rumor._replace(voucher=voucher(rumor.node_id), signature=signature)
 
-    def paired(secret: EpochSecret) -> EpochSecret:
-        if secret.epoch < since:
-            return secret
-        return replace(secret, derivation=Derivation.PAIRS, unpaired=frozenset(unpaired))
 
-    live = (replace(each, secret=paired(each.secret)) for each in made.live)
-    return epochs(GOSSIP_SCOPE, live)
+def signed_delta(signer: str, raw: bytes) -> bytes:
+    """Return the frame of an encoded delta with the signer's signature."""
+    signature = pair_key(signer).sign(delta_statement(NETWORK, raw))
+    return messages.frame(messages.DELTA, messages.with_signature(raw, signature))
+
+
+def sealer(name: str, boot: int, peers: Iterable[str], *, keys_of: str = "") -> Sealer:
+    """Return a sealer with epoch 1 of both scopes, and the pair key and voucher of `keys_of` or its own."""
+    made = Sealer(name, boot, pair_key=pair_key(keys_of or name), vouched=shared_verifier.vouched)
+    made.voucher = voucher(keys_of or name)
+    for scope in (GOSSIP_SCOPE, NETWORK):
+        made.set_epochs(scope_epochs(scope, 1))
+    for each in peers:
+        made.set_peer_key(each, pair_key(each).public)
+    return made
+
+
+def set_keys(core: Gossip, name: str, seeds: Iterable[str]) -> None:
+    """Give a node its voucher and its seeds' public keys, as its assignment does."""
+    core.set_pair_keys(voucher(name), {each: pair_key(each).public for each in seeds})
 
 
 def scope_epochs(scope: str, *numbers: int, current: int | None = None) -> Epochs:
@@ -83,24 +96,13 @@ def signed(node_id: str, ip: str, network_id: str = NETWORK, task_id: str = "") 
     return endpoint, _signed(endpoint)
 
 
-_ciphers: dict[tuple[str, int, str], AESGCM] = {}
-
-
-def shared_cipher(secret: EpochSecret, sender: str) -> AESGCM:
-    """Return a sender's common cipher from a cache that all simulated nodes share."""
-    key = (secret.scope, secret.epoch, sender)
-    if (cipher := _ciphers.get(key)) is None:
-        cipher = _ciphers[key] = gossip_cipher(secret, sender)
-    return cipher
-
-
 def read(payload: bytes, sender: str, target: Node) -> messages.ProbeMessage | None:
     """Decrypt a datagram for `target` and return its probe message, or None if it has none."""
     if payload[2:8] != scope_tag(GOSSIP_SCOPE):
         return None
     me = target.core.members()[0]
     header, nonce = payload[:HEADER_BYTES], payload[16:HEADER_BYTES]
-    cipher = shared_cipher(_epoch_secret(GOSSIP_SCOPE, payload[1]), sender)
+    cipher = target.core._sealer.pairing.inbound(_epoch_secret(GOSSIP_SCOPE, payload[1]), sender)
     body = cipher.decrypt(nonce, payload[HEADER_BYTES:], header + receiver(me.node_id, me.boot))
     probes = (
         messages.parse_probe(*each)
@@ -141,21 +143,9 @@ class Node:
 
 
 class Cluster:
-    """A simulated cluster. The same seed gives the same run.
+    """A simulated cluster. The same seed gives the same run."""
 
-    Nodes start with the epochs `gossip` for that scope. `unpaired` nodes have no pair key, as in 0.1.0.
-    """
-
-    def __init__(
-        self,
-        seed: int,
-        size: int = 0,
-        timing: Timing | None = None,
-        *,
-        seeds: int = 3,
-        gossip: Epochs | None = None,
-        unpaired: Iterable[str] = (),
-    ) -> None:
+    def __init__(self, seed: int, size: int = 0, timing: Timing | None = None, *, seeds: int = 3) -> None:
         self.random = Random(seed)
         self.wire = Wire()
         self.now = 0.0
@@ -171,9 +161,6 @@ class Cluster:
         self.on_event: Callable[[Node, Event], None] = lambda node, event: node.events.append(
             (self.now, event)
         )
-        self.gossip = gossip or scope_epochs(GOSSIP_SCOPE, 1)
-        self._vouched = gossip is not None
-        self._unpaired = frozenset(unpaired)
         self._timing = timing
         self._seeds = seeds
         self._heap: list[tuple[float, int, Node | None, tuple[str, bytes] | Callable[[], None] | None]] = []
@@ -201,18 +188,15 @@ class Cluster:
             started_ms=WALL_MS + int(self.now * 1000) + clock.wall_off_ms,
             randomness=Random(self.random.getrandbits(32)),
             timing=self._timing,
-            derive=shared_cipher,
             verifier=shared_verifier,
-            pair_key=None if name in self._unpaired else pair_key(name),
+            pair_key=pair_key(name),
             meta=b"",
         )
         self.nodes.pop(name, None)
         seeds = [(other, self.nodes[other].address) for other in self._seed_names()]
         node = self.nodes[name] = self._at[address] = Node(name, core, address, clock, published)
-        if self._vouched and name not in self._unpaired:
-            known = {each for each, _ in seeds} - self._unpaired
-            core.set_pair_keys(voucher(name), {each: pair_key(each).public for each in known})
-        core.set_epochs(self.gossip)
+        set_keys(core, name, dict(seeds))
+        core.set_epochs(scope_epochs(GOSSIP_SCOPE, 1))
         core.set_epochs(scope_epochs(NETWORK, 1))
         core.set_peers(NETWORK, self.peers)
         core.start(clock.read(self.now))

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from tests.sim.cluster import NETWORK, Clock, Cluster, Node, paired_epochs, signed
+from tests.sim.cluster import NETWORK, Clock, Cluster, Node, signed
 from tests.sim.gossip_wire import groups
 
 from swarmnet.core.network.endpoints import Endpoint
@@ -37,12 +37,12 @@ class Outcome:
 
 
 class Simulation:
-    """One run. All randomness comes from the seed, so it is reproducible. Every third seed uses pair keys."""
+    """One run. All randomness comes from the seed, so it is reproducible."""
 
     def __init__(self, seed: int, size: int) -> None:
         self.seed = seed
         self.trace: list[str] = []
-        self.cluster = Cluster(seed, timing=TIMING, gossip=None if seed % 3 else paired_epochs(1))
+        self.cluster = Cluster(seed, timing=TIMING)
         self.cluster.on_event = self._on_event
         self.cluster.peers = frozenset(f"n{index:03}" for index in range(size))
         self._names = sorted(self.cluster.peers)

@@ -130,16 +130,14 @@ def named(fault: list[Event]) -> str:
 
 
 @asynccontextmanager
-async def world(
-    names: Sequence[str], keyless: frozenset[str] = frozenset(), *, upgraded: bool = True
-) -> AsyncIterator[World]:
+async def world(names: Sequence[str]) -> AsyncIterator[World]:
     """Yield a stable world in which epoch 1 is current."""
     with (
         tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder,
         # The real data path would set this machine's conntrack timeouts.
         patch.object(conntrack_settings, "_SETTINGS", Path("/nonexistent/netfilter")),
     ):
-        made = World(Path(folder), tuple(names), keyless, upgraded=upgraded)
+        made = World(Path(folder), tuple(names))
         await made.settles()
         yield made
 
@@ -165,8 +163,7 @@ class RandomRun:
     async def run(self, length: int = 80) -> None:
         random = Random(self.seed)
         names = NAMES[: random.choice([2, 2, 3])]
-        keyless = frozenset(random.sample(names, random.choice([0, 0, 1, len(names)])))
-        async with world(names, keyless, upgraded=random.random() < 0.75) as made:
+        async with world(names) as made:
             for _ in range(length):
                 event = _any_event(random, names)
                 self.events.append(event)
@@ -193,8 +190,6 @@ def _any_event(random: Random, names: Sequence[str]) -> Event:
             ("silent", name),
             ("orphan", name),
             ("restart", name),
-            ("upgrade", name),
-            ("raise version",),
             ("lose key", name),
             ("reboot", name),
             ("leader dies",),

@@ -10,15 +10,15 @@ from typing import Any
 
 from tests.sim.fake_kernel import FakeKernel
 from tests.support.epoch_pair_keys import pair_keys_in
-from tests.support.permissive import NoProbes, ignore, reject_voucher, skip
+from tests.support.permissive import NoProbes, ignore, skip
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.gossip.members import Rumor
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer
+from swarmnet.core.network.gossip.signatures import Verifier
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
@@ -94,8 +94,8 @@ class SimDatapath(Datapath):
 class SimGossip:
     """A gossip stub that only tracks keys and sends nothing."""
 
-    def __init__(self, node_id: str, boot: int) -> None:
-        self.sealer = Sealer(node_id, boot, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
+    def __init__(self, node_id: str, boot: int, pair_key: PairKey) -> None:
+        self.sealer = Sealer(node_id, boot, pair_key=pair_key, vouched=Verifier().vouched)
 
     def set_pair_keys(self, voucher: bytes, others: Mapping[str, bytes]) -> None:
         pass
@@ -198,12 +198,7 @@ class SimWorker:
         self._folder = folder
         self._key_folder = folder / "run/epoch-pair-keys"
         self._boot = 0
-        self.pair_key: PairKey | None = None
-        self.start()
-
-    @property
-    def public_key(self) -> bytes:
-        return self.pair_key.public if self.pair_key is not None else b""
+        self.replace_pair_key()
 
     def epoch_pair_keys(self, network_id: str) -> dict[int, PairKey]:
         """Return the keys in the run directory by epoch; 0 is the spare."""
@@ -219,7 +214,7 @@ class SimWorker:
         self._boot += 1
         self.report: dispatcher.KeyReport | None = None
         self.applied: dispatcher.Assignment | None = None
-        self.gossip = SimGossip(self.node_id, self._boot)
+        self.gossip = SimGossip(self.node_id, self._boot, self.pair_key)
         network = NetworkReconciler(
             self.address,
             SimDatapath(self.kernel, self._folder),
@@ -259,10 +254,7 @@ class SimWorker:
         erase(self._key_folder)
         (self._folder / "run/ledger.json").unlink()
         self.tasks.known.clear()
-        if self.pair_key is None:
-            self.start()
-        else:
-            self.replace_pair_key()
+        self.replace_pair_key()
 
     async def take(self, assignment: dispatcher.Assignment) -> None:
         """Run one reconcile pass for the assignment. If the pass is killed, start a new process."""

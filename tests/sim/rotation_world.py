@@ -10,7 +10,7 @@ These invariants are checked after every event and before every change to any ke
   switch      an epoch becomes current only when every holder that is up can receive it, in ESP and gossip
   sending     no worker sends with an SA that its peer lacks; no policy refers to a missing SA
   numbers     no sequence number is sent twice under one key, across any restarts
-  pairs       an SA's key includes the pair secret if the epoch and both nodes support it; no pair key
+  pairs       an SA's key includes the pair secret; no pair key
               changes under traffic; when stable, a worker has no pair keys of other epochs
   secrets     the managers keep exactly one secret for each live epoch, and no others
 """
@@ -85,18 +85,7 @@ class World:
     managers' decisions up to that point, because the others continued without it.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        names: tuple[str, ...] = ("w1", "w2"),
-        keyless: frozenset[str] = frozenset(),
-        *,
-        upgraded: bool = True,
-    ) -> None:
-        """Create the swarm. `keyless` workers run release 0.1.0, which has no pair keys.
-
-        If there are none and `upgraded` is set, the cluster version is current from the start.
-        """
+    def __init__(self, folder: Path, names: tuple[str, ...] = ("w1", "w2")) -> None:
         self.state, self.now = new_state(), local.NOW
         self.workers = {name: SimWorker(name, n, folder / name) for n, name in enumerate(names, 1)}
         self.sessions: dict[str, Session] = {}
@@ -115,12 +104,10 @@ class World:
         """The SAs that each worker's outbound policies selected at the last check."""
         self._secrets: dict[int, bytes] = {}
         self._used: dict[bytes, list[range]] = {}
-        for name in self.workers.keys() - keyless:
-            self.workers[name].replace_pair_key()
         manager = types.Node(
             meta=types.Meta(id="node-m1"), role=types.ROLE_MANAGER, key_derivation=types.KEY_DERIVATION_GOSSIP
         )
-        keys = {name: worker.public_key for name, worker in self.workers.items()}
+        keys = {name: worker.pair_key.public for name, worker in self.workers.items()}
         nodes = [manager, *(local.node(name, n, pair_key=keys[name]) for n, name in enumerate(names, 1))]
         tasks = [_task(name) for name in names]
         local.fill(
@@ -128,7 +115,7 @@ class World:
             *nodes,
             local.network("net", index=INDEX),
             *tasks,
-            version=CURRENT if upgraded and not keyless else 0,
+            version=CURRENT,
         )
         self._new_leader()
         for worker in self.workers.values():
@@ -156,10 +143,6 @@ class World:
 
     def rotate(self) -> None:
         self._commit(lambda t: request_rotation(t, [NET], "requested"))
-
-    def raise_version(self) -> None:
-        if all(node.pair_key for node in self.state.all(types.Node) if node.role == types.ROLE_WORKER):
-            local.set_version(self.state, CURRENT)
 
     def roll_back(self, snapshot: bytes) -> None:
         self.state.restore(snapshot)
@@ -280,11 +263,9 @@ class World:
             hostname=name,
             gossip_address=f"{worker.address}:7946",
             data_path_address=worker.address,
-            capabilities=types.NodeCapabilities(
-                esp=True, images=["host"], cluster_version=CURRENT if worker.public_key else 0
-            ),
-            pair_key=worker.public_key,
-            signing_key=worker.pair_key.signing_key if worker.pair_key else b"",
+            capabilities=types.NodeCapabilities(esp=True, images=["host"], cluster_version=CURRENT),
+            pair_key=worker.pair_key.public,
+            signing_key=worker.pair_key.signing_key,
         )
         _require(local.commit(self.state, lambda t: register(t, worker.node_id, hello)), "registered")
         self.sessions[name] = Session()
@@ -368,22 +349,14 @@ class World:
         self.restarted.add(name)
         self._went_away(name)
         self.breaks(name)
-        if self.workers[name].public_key:
-            self._replaces_pair_key(name)
-
-    def upgrade(self, name: str) -> None:
-        """Restart a 0.1.0 worker as a release that has pair keys."""
-        if not self.workers[name].public_key:
-            self.workers[name].replace_pair_key()
-            self.restart(name)
+        self._replaces_pair_key(name)
 
     def lose_key(self, name: str) -> None:
         """Restart the worker without its pair key file, so that it generates a new key."""
-        if self.workers[name].public_key:
-            self.workers[name].replace_pair_key()
-            self.restart(name)
-            self._went_away(name)
-            self._replaces_pair_key(name)
+        self.workers[name].replace_pair_key()
+        self.restart(name)
+        self._went_away(name)
+        self._replaces_pair_key(name)
 
     def _replaces_pair_key(self, name: str) -> None:
         self.replaced.add(name)
@@ -492,14 +465,8 @@ class World:
         key = esp_key(secret, _id(other), _id(name), self._pair_secret(name, other, number)).reveal()
         return sa if sa is not None and sa.fingerprint == fingerprint(key) else None
 
-    def _pair_secret(self, name: str, other: str, number: int) -> SecretBytes | None:
+    def _pair_secret(self, name: str, other: str, number: int) -> SecretBytes:
         one, two = self.workers[name], self.workers[other]
-        (epoch,) = (each for each in self.scope().epochs if each.number == number)
-        paired = epoch.derivation == types.KEY_DERIVATION_PAIRS and not {_id(name), _id(other)} & {
-            *epoch.unpaired
-        }
-        if not paired or one.pair_key is None or two.pair_key is None:
-            return None
         published = self._published()
         own = self._private(name).get(published.get((number, name), b""), one.pair_key)
         return own.secret_with(published.get((number, other), two.pair_key.public))

@@ -1,4 +1,4 @@
-"""A malicious worker with all keys tries twenty forgeries, and harms only itself.
+"""A malicious worker with every key but the managers' tries twenty forgeries, and does no lasting harm.
 
 n002 is the attacker, n001 has an endpoint and is the victim, and n000, n003 and n004 observe. A few seconds
 after each forgery, all honest nodes see the true state. No honest node is declared down, and none ever
@@ -10,8 +10,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
-from tests.sim.cluster import NETWORK, Cluster, scope_epochs, signed
-from tests.support.permissive import reject_voucher
+from tests.sim.cluster import NETWORK, Cluster, sealer, signed, signed_delta, signed_rumor
 
 from swarmnet.api.v1 import gossip_pb2 as pb
 from swarmnet.core.network.endpoints import Endpoint
@@ -19,7 +18,6 @@ from swarmnet.core.network.gossip import messages
 from swarmnet.core.network.gossip.limits import MAX_ENTRIES_PER_OWNER, MAX_JUMP, MAX_MEMBERS
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.outbox import MemberDown
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer, receiver
 from swarmnet.core.network.gossip.table import Delta, Entry
 from swarmnet.core.network.gossip.wire_ids import handle_number
@@ -30,7 +28,7 @@ AHEAD_MS = 1_000_000
 
 
 class Attacker:
-    """The attacker n002, which can send any message in any node's name."""
+    """The attacker n002, which has stolen all pair keys, and so can seal and sign in any node's name."""
 
     def __init__(self) -> None:
         self.cluster = Cluster(7, 5)
@@ -48,12 +46,8 @@ class Attacker:
 
     def sealer(self, name: str) -> Sealer:
         if name not in self._sealers:
-            made = self._sealers[name] = Sealer(
-                name, self.member(name).boot, pair_key=None, derive=gossip_cipher, vouched=reject_voucher
-            )
+            made = self._sealers[name] = sealer(name, self.member(name).boot, HONEST)
             made._counter = 100_000  # above what that node has used itself
-            for scope in (GOSSIP_SCOPE, NETWORK):
-                made.set_epochs(scope_epochs(scope, 1))
         return self._sealers[name]
 
     def send(self, scope: str, body: bytes, *targets: str, name: str = "n002") -> None:
@@ -63,12 +57,15 @@ class Attacker:
             self.cluster.deliver(node, self.sealer(name).seal(scope, body, to))
 
     def rumors(self, *rumors: Rumor, name: str = "n002") -> None:
-        self.send(GOSSIP_SCOPE, b"".join(map(messages.rumor_frame, rumors)), name=name)
+        self.send(
+            GOSSIP_SCOPE, b"".join(messages.rumor_frame(signed_rumor(each)) for each in rumors), name=name
+        )
 
     def deltas(self, *deltas: Delta, name: str = "n002", targets: tuple[str, ...] = ()) -> None:
         for delta in deltas:
             for _, frame in messages.delta_frames(delta):
-                self.send(NETWORK, frame, *targets, name=name)
+                body = signed_delta(delta.owner, frame[messages.FRAME_HEAD_BYTES :])
+                self.send(NETWORK, body, *targets, name=name)
 
     def entry(self, owner: str, endpoint: Endpoint, ahead_ms: int = AHEAD_MS) -> Delta:
         until = self.now_ms + ahead_ms

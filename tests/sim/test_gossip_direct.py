@@ -1,22 +1,19 @@
-"""With pair keys, an owner sends its updates to all peers, which check its signature only to pass them on."""
+"""An owner sends its updates to all peers, which check its signature only to pass them on."""
 
 from collections import Counter
 
 import pytest
-from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_epochs, signed
-from tests.support.permissive import reject_voucher
+from tests.sim.cluster import NETWORK, Cluster, pair_key, signed
 
 from swarmnet.core.network.gossip import messages, signatures
 from swarmnet.core.network.gossip.limits import MAX_OWN_DELTAS, MAX_REPAIR_VERIFICATIONS
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer, receiver
 from swarmnet.core.network.gossip.table import Delta, Entry
 from swarmnet.core.network.gossip.wire_ids import scope_tag
-from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 
 
-def paired(size: int) -> Cluster:
-    cluster = Cluster(1, size, gossip=paired_epochs(1))
+def started(size: int) -> Cluster:
+    cluster = Cluster(1, size)
     cluster.run(3.0)
     return cluster
 
@@ -39,7 +36,7 @@ def is_accepted(cluster: Cluster, sealer: Sealer, body: bytes) -> bool:
 
 
 def test_update_takes_one_hop_and_no_check_of_the_owners_signature(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, keys, sent = paired(12), [], Counter[str]()
+    cluster, keys, sent = started(12), [], Counter[str]()
     monkeypatch.setattr(signatures, "verify_claim", lambda key, _: keys.append(key) or True)
     cluster.on_datagram = lambda source, _, payload: sent.update(
         [source] * (payload[2:8] == scope_tag(NETWORK))
@@ -52,14 +49,14 @@ def test_update_takes_one_hop_and_no_check_of_the_owners_signature(monkeypatch: 
 
 
 def test_peers_that_the_owner_does_not_reach_get_the_update_from_others() -> None:
-    cluster = paired(12)
+    cluster = started(12)
     cluster.wire.cut = lambda source, target: source == "n001" and target not in ("n003", "n007")
     cluster.publish("n001", "10.0.1.3")
     assert cluster.run(0.1, cluster.agree_on_endpoints)
 
 
 def test_withdrawal_is_sent_to_all_peers_twice() -> None:
-    cluster = paired(12)
+    cluster = started(12)
     cluster.publish("n001", "10.0.1.3")
     cluster.run(1.0)
     cluster.wire.cut = lambda source, target: True
@@ -69,7 +66,7 @@ def test_withdrawal_is_sent_to_all_peers_twice() -> None:
 
 
 def test_lost_updates_are_repaired_quickly() -> None:
-    cluster = paired(12)
+    cluster = started(12)
     cluster.wire.loss = 0.05
     for number in range(30):
         cluster.publish(f"n{number % 12:03}", f"10.0.1.{number + 1}")
@@ -78,7 +75,7 @@ def test_lost_updates_are_repaired_quickly() -> None:
 
 
 def test_delta_that_its_owner_signed_wrongly_is_dropped_and_not_passed_on() -> None:
-    cluster = paired(3)
+    cluster = started(3)
     sealer = cluster.nodes["n001"].core._sealer
     cluster.wire.cut = lambda source, target: target == "n001"  # it would refute the delta
     assert is_accepted(cluster, sealer, wrongly_signed("n001"))
@@ -90,20 +87,13 @@ def test_delta_that_its_owner_signed_wrongly_is_dropped_and_not_passed_on() -> N
 
 
 def test_owner_still_needs_the_managers_signature() -> None:
-    cluster = paired(2)
+    cluster = started(2)
     assert not is_accepted(cluster, cluster.nodes["n001"].core._sealer, wrongly_signed("n001", bytes(64)))
-
-
-def test_signature_is_checked_at_once_under_the_common_key() -> None:
-    cluster = Cluster(1, 2, gossip=paired_epochs(1, 2, since=2, current=1))
-    cluster.run(3.0)
-    assert not is_accepted(cluster, cluster.nodes["n001"].core._sealer, wrongly_signed("n001"))
-    assert cluster.nodes["n000"].core.counters()["dropped_not_the_owners"] == 1
 
 
 def test_joining_node_gets_a_table_with_more_deferred_checks_than_one_reply_allows() -> None:
     owners = MAX_REPAIR_VERIFICATIONS // MAX_OWN_DELTAS + 3
-    cluster = paired(owners + 1)
+    cluster = started(owners + 1)
     for number in range(MAX_OWN_DELTAS):
         for owner in range(1, owners + 1):
             cluster.publish(f"n{owner:03}", f"10.0.{owner}.{number + 1}")
@@ -111,15 +101,3 @@ def test_joining_node_gets_a_table_with_more_deferred_checks_than_one_reply_allo
     cluster.crash("n000")
     cluster.start("n000")
     assert cluster.run(0.1, cluster.agree_on_endpoints)
-
-
-@pytest.mark.parametrize(("has_pair_keys", "nonces"), [(True, 1), (False, 3)])
-def test_receivers_share_a_nonce_only_if_their_keys_differ(has_pair_keys: bool, nonces: int) -> None:
-    sealer = Sealer("me", 1, pair_key=pair_key("me"), derive=gossip_cipher, vouched=reject_voucher)
-    sealer.set_epochs(paired_epochs(1) if has_pair_keys else scope_epochs(GOSSIP_SCOPE, 1))
-    for name in "abc":
-        sealer.add_member(name, 1, pair_key(name).public)
-    receivers = [receiver(name, 1) for name in "abc"]
-    sealed = [each for _ in range(2) for each in sealer.seal_for_all(GOSSIP_SCOPE, b"x", receivers).values()]
-    assert len({each[16:28] for each in sealed}) == 2 * nonces
-    assert len({each[28:] for each in sealed}) == 6

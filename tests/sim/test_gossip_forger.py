@@ -1,4 +1,4 @@
-"""With pair keys, a member that has all of a network's keys cannot impersonate another, even briefly.
+"""A member that has all of a network's keys cannot impersonate another, even briefly.
 
 n002 is the forger, n001 has an endpoint and is the victim, and n000 and n003 observe.
 """
@@ -9,15 +9,22 @@ from types import SimpleNamespace
 
 import pytest
 from cryptography.exceptions import InvalidTag
-from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_epochs, voucher
-from tests.support.permissive import reject_voucher
+from tests.sim.cluster import (
+    NETWORK,
+    Cluster,
+    pair_key,
+    scope_epochs,
+    sealer,
+    signed_delta,
+    signed_rumor,
+    voucher,
+)
 
 from swarmnet.core.network.endpoints import verify_claim
 from swarmnet.core.network.gossip import messages, signatures
 from swarmnet.core.network.gossip.limits import MAX_INVALID_RUMORS
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.messages import DELTA, FRAME_HEAD_BYTES, Ack, Ping, frame
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Kind, Sealer, receiver
 from swarmnet.core.network.gossip.signatures import delta_statement, statement
 from swarmnet.core.network.gossip.sync import cluster_body, network_body
@@ -30,9 +37,10 @@ HONEST = ("n000", "n001", "n003")
 
 
 class Forger:
-    def __init__(self, *, paired: bool = True, kind: Kind = Kind.DATAGRAM) -> None:
+    def __init__(self, *, has_victims_key: bool = False, kind: Kind = Kind.DATAGRAM) -> None:
         self.kind = kind
-        self.cluster = Cluster(7, 4, gossip=paired_epochs(1) if paired else None)
+        self.has_victims_key = has_victims_key
+        self.cluster = Cluster(7, 4)
         self.cluster.publish("n001", "10.0.1.3")
         assert self.cluster.converges(3.0)
         self.cluster.run(3.0)
@@ -42,17 +50,10 @@ class Forger:
     def member(self, name: str) -> Rumor:
         return self.cluster.nodes[name].core.members()[0]
 
-    def sealer(self, name: str, key: PairKey | None) -> Sealer:
-        """Return a sealer for the named node, with the network's keys and `key` as its pair key."""
-        made = Sealer(
-            name, self.member(name).boot, pair_key=key, derive=gossip_cipher, vouched=reject_voucher
-        )
+    def posing_as(self, name: str) -> Sealer:
+        """Return a sealer for the named node, with the network's keys and the forger's pair key."""
+        made = sealer(name, self.member(name).boot, HONEST, keys_of="n002")
         made._counter = 100_000
-        made.voucher = voucher("n002")
-        made.set_epochs(scope_epochs(GOSSIP_SCOPE, 1) if key is None else paired_epochs(1))
-        made.set_epochs(scope_epochs(NETWORK, 1))
-        for other in HONEST:
-            made.set_peer_key(other, pair_key(other).public)
         return made
 
     def send(self, scope: str, body: bytes, sealer: Sealer) -> None:
@@ -85,13 +86,17 @@ class Forger:
 
     def send_rumors(self, *rumors: Rumor) -> None:
         """Send rumors under the forger's own identity, as if relaying them."""
-        body = b"".join(map(messages.rumor_frame, rumors))
+        body = b"".join(
+            map(messages.rumor_frame, map(signed_rumor, rumors) if self.has_victims_key else rumors)
+        )
         self.send(GOSSIP_SCOPE, body, self.cluster.nodes["n002"].core._sealer)
 
     def deltas(self, *deltas: Delta) -> None:
         """Send deltas under the forger's own identity, as if relaying them."""
-        body = b"".join(encoded for each in deltas for _, encoded in messages.delta_frames(each))
-        self.send(NETWORK, body, self.cluster.nodes["n002"].core._sealer)
+        frames = [encoded for each in deltas for _, encoded in messages.delta_frames(each)]
+        if self.has_victims_key:
+            frames = [signed_delta("n001", each[FRAME_HEAD_BYTES:]) for each in frames]
+        self.send(NETWORK, b"".join(frames), self.cluster.nodes["n002"].core._sealer)
 
     def row(self) -> Row:
         """Return the forger's copy of the victim's row."""
@@ -113,16 +118,12 @@ class Forger:
         return [members, [core.endpoints(NETWORK) for core in cores]]
 
 
-def impersonation_with_the_common_key(forger: Forger) -> None:
-    sealer = forger.sealer("n001", None)
+def impersonation_with_the_forgers_pair_key(forger: Forger) -> None:
+    sealer = forger.posing_as("n001")
     dead = forger.member("n003").in_state(State.SUSPECT, by="n001")
     for body in (Ack(1, 1).frame(), Ping(1, 1).frame(), messages.rumor_frame(dead)):
         forger.send(GOSSIP_SCOPE, body, sealer)
     forger.send(NETWORK, b"", sealer)
-
-
-def impersonation_with_the_forgers_pair_key(forger: Forger) -> None:
-    forger.send(GOSSIP_SCOPE, Ack(1, 1).frame(), forger.sealer("n001", pair_key("n002")))
 
 
 def another_boot(forger: Forger) -> None:
@@ -206,7 +207,6 @@ def an_address_without_the_managers_signature(forger: Forger) -> None:
 
 
 FORGERIES: list[Callable[[Forger], None]] = [
-    impersonation_with_the_common_key,
     impersonation_with_the_forgers_pair_key,
     another_boot,
     another_address_without_a_signature,
@@ -236,9 +236,9 @@ def test_impersonation_has_no_effect(forge: Callable[[Forger], None], kind: Kind
 
 @pytest.mark.parametrize("forge", [another_boot, a_refutation, a_tombstone, an_empty_row])
 @pytest.mark.parametrize("kind", Kind)
-def test_forgery_is_detected_without_pair_keys(forge: Callable[[Forger], None], kind: Kind) -> None:
-    """The checks can fail: without pair keys, the forgeries work briefly."""
-    forger = Forger(paired=False, kind=kind)
+def test_forgery_is_detected_with_the_victims_key(forge: Callable[[Forger], None], kind: Kind) -> None:
+    """The checks can fail: signed with the victim's key, the forgeries work briefly."""
+    forger = Forger(has_victims_key=True, kind=kind)
     before = forger.seen()
     forge(forger)
     assert forger.seen() != before
@@ -247,9 +247,7 @@ def test_forgery_is_detected_without_pair_keys(forge: Callable[[Forger], None], 
 @pytest.mark.parametrize("name", ["n001", "n002"])
 def test_sync_is_answered_only_under_the_name_in_the_voucher(name: str) -> None:
     forger, challenge = Forger(), bytes(16)
-    request = forger.sealer(name, pair_key("n002")).seal_request(
-        GOSSIP_SCOPE, cluster_body(1, 0, []), "n000", challenge
-    )
+    request = forger.posing_as(name).seal_request(GOSSIP_SCOPE, cluster_body(1, 0, []), "n000", challenge)
     reply = forger.cluster.nodes["n000"].core.receive_sync(request, challenge, forger.cluster.now)
     assert bool(reply) == (name == "n002")
 
@@ -313,7 +311,7 @@ def test_sender_of_many_invalid_deltas_is_ignored(
     assert network.counters["dropped_not_the_owners"] == 60
 
 
-def test_third_member_cannot_decrypt_paired_messages() -> None:
+def test_third_member_cannot_decrypt_messages() -> None:
     forger = Forger()
     captured: list[bytes] = []
     forger.cluster.on_datagram = lambda source, target, payload: (
@@ -321,12 +319,8 @@ def test_third_member_cannot_decrypt_paired_messages() -> None:
     )
     forger.cluster.run(5.0)
     assert captured
-    boot, secret = forger.member("n000").boot, forger.cluster.gossip.live[0].secret
+    boot, secret = forger.member("n000").boot, scope_epochs(GOSSIP_SCOPE, 1).live[0].secret
     for payload in captured:
-        pairing = Sealer(
-            "n000", boot, pair_key=pair_key("n002"), derive=gossip_cipher, vouched=reject_voucher
-        ).pairing
-        pairing.set_peer_key("n001", pair_key("n001").public)
-        cipher = pairing.inbound(payload[0] >> 4, secret, "n001")
+        cipher = forger.posing_as("n000").pairing.inbound(secret, "n001")
         with pytest.raises(InvalidTag):
             cipher.decrypt(payload[16:28], payload[28:], payload[:28] + receiver("n000", boot))

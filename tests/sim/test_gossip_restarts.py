@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.sim.cluster import NETWORK, Cluster, Node, paired_epochs, signed
+from tests.sim.cluster import NETWORK, Cluster, Node, signed
 from tests.sim.gossip_simulation import run
 
 from swarmnet.core.network.endpoints import Endpoint
@@ -17,7 +17,7 @@ class Observer:
     """The worker of OBSERVER. `answers` records the addresses that serve after each of its passes."""
 
     def __init__(self, seed: int = 1) -> None:
-        self.cluster = Cluster(seed, 3, gossip=paired_epochs(1))
+        self.cluster = Cluster(seed, 3)
         self.cluster.on_event = self._on_event
         self.peers = self.cluster.peers
         self.remote = RemoteEndpoints(saved=(), versions=None)
@@ -149,7 +149,7 @@ def test_running_endpoints_serve_throughout_restarts_at_30_percent_loss(seed: in
     assert observer.run(10.0) == [everything, everything - {"10.0.0.1"}]
 
 
-@pytest.mark.parametrize("keep_versions", [True, False], ids=["saved", "saved by 0.4.0"])
+@pytest.mark.parametrize("keep_versions", [True, False], ids=["saved", "without versions"])
 def test_saved_endpoint_leaves_promptly_if_no_node_knows_of_it(keep_versions: bool) -> None:
     """An owner that starts without endpoints announces nothing until it is asked."""
     observer = Observer()

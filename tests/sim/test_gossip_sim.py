@@ -7,7 +7,7 @@ import os
 from random import Random
 
 import pytest
-from tests.sim.cluster import NETWORK, Clock, Cluster, scope_epochs, signed
+from tests.sim.cluster import NETWORK, Clock, Cluster, scope_epochs, set_keys, signed
 from tests.sim.gossip_runner import run_all
 from tests.sim.gossip_simulation import run
 
@@ -46,6 +46,7 @@ def test_hundred_nodes_started_together_converge_quickly(seed: int) -> None:
         cluster.start(name)
     for number, name in enumerate(names):
         after = [names[(number + step) % len(names)] for step in (1, 2, 3)]
+        set_keys(cluster.nodes[name].core, name, after)
         cluster.nodes[name].core.join([(each, cluster.nodes[each].address) for each in after])
         cluster.settle(cluster.nodes[name])
     assert cluster.converges(2.5), f"SEED={seed}"

@@ -17,13 +17,11 @@ from tests.sim import rotation_worker
 from tests.sim.fake_kernel import FakeKernel
 from tests.sim.rotation_world import NET, World
 
-from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.datapath import plan as plan_module
 from swarmnet.core.network.datapath.plan import PutPolicy
 from swarmnet.core.network.datapath.xfrm import Sa
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import EpochSecret
-from swarmnet.manager.dispatcher import registration
 from swarmnet.manager.store import join_yielding_gil
 from swarmnet.worker.network.ipsec.ledger import Ledger
 
@@ -186,59 +184,9 @@ async def test_rotation_waits_again_for_a_cut_off_worker_only_after_its_return(s
         assert world.acks.waiting_for(NET) == ("node-w2",)
 
 
-def _derivations(world: World) -> list[int]:
-    return [each.derivation for each in world.scope().epochs]
-
-
 async def _rotated(world: World) -> None:
     await scenarios.apply_event(world, ("rotate",))
     await world.settles()
-
-
-async def test_pair_secrets_are_used_from_the_first_epoch_after_all_holders_have_keys() -> None:
-    async with scenarios.world(TWO, keyless=frozenset(TWO)) as world:
-        assert _derivations(world) == [types.KEY_DERIVATION_EPOCH]
-        for name in TWO:
-            await _rotated(world)
-            assert _derivations(world) == [types.KEY_DERIVATION_EPOCH]
-            for event in (("upgrade", name), ("register", name), ("exchange", *TWO), ("exchange", *TWO)):
-                await scenarios.apply_event(world, event)
-            await world.settles()
-        assert _derivations(world) == [types.KEY_DERIVATION_EPOCH]
-        await _rotated(world)
-        assert _derivations(world) == [types.KEY_DERIVATION_PAIRS]
-
-
-async def _a_late_worker_is_upgraded() -> None:
-    """Join w2, a 0.1.0 worker, to a network that uses pair secrets, and then upgrade it."""
-    async with scenarios.world(TWO, keyless=frozenset({"w2"})) as world:
-        await scenarios.apply_event(world, ("task ends", "w2"))
-        await _rotated(world)
-        assert _derivations(world) == [types.KEY_DERIVATION_PAIRS]
-        await scenarios.apply_event(world, ("task comes", "w2"))
-        await world.settles()
-        for event in (("upgrade", "w2"), ("register", "w2"), *[("push", n) for n in TWO]):
-            await scenarios.apply_event(world, event)
-        for name in ("w2", "w1"):
-            await scenarios.apply_event(world, ("deliver", name))
-        await world.settles()
-        assert world.scope().epochs[0].unpaired == ["node-w2"]
-        await _rotated(world)
-        assert world.scope().epochs[0].unpaired == []
-        assert _derivations(world) == [types.KEY_DERIVATION_PAIRS]
-
-
-async def test_worker_without_a_pair_key_loses_no_traffic_when_upgraded() -> None:
-    await _a_late_worker_is_upgraded()
-
-
-async def test_upgrade_loses_traffic_unless_the_worker_stays_marked_unpaired(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """This shows that the previous test can fail."""
-    monkeypatch.setattr(registration, "keep_unpaired", lambda transaction, node_id: None)
-    with pytest.raises(AssertionError, match="with an SA that it does not have"):
-        await _a_late_worker_is_upgraded()
 
 
 def _pair_keys(world: World) -> set[bytes]:
@@ -257,14 +205,6 @@ async def test_each_epoch_has_fresh_pair_keys() -> None:
             await world.settles()
             await _rotated(world)
             seen |= _pair_keys(world)
-
-
-async def test_an_upgraded_swarm_gets_fresh_pair_keys_without_a_request() -> None:
-    async with scenarios.world(TWO, upgraded=False) as world:
-        assert not _pair_keys(world)
-        world.raise_version()
-        await world.settles()
-        assert len(_pair_keys(world)) == len(TWO)
 
 
 @pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])

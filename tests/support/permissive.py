@@ -39,10 +39,6 @@ async def keep_error(address, error):
     return error
 
 
-def reject_voucher(node_id, voucher):
-    return False
-
-
 class NoProbes:
     """A prober that sends nothing, and finds no fault."""
 

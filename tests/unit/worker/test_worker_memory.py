@@ -28,7 +28,7 @@ print(ctypes.string_at(address, 12) == b"to be found ")
 
 _HOLD = """
 import os
-from swarmnet.core.network.keys.derivation import EpochSecret, gossip_key
+from swarmnet.core.network.keys.derivation import EpochSecret, esp_key
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.system.memory import collect_frozen
 
@@ -39,7 +39,7 @@ def wait():
 
 def hold():
     epoch = EpochSecret("net", 1, SecretBytes(os.read(0, 32)))
-    key = gossip_key(epoch, "w1")
+    key = esp_key(epoch, "w1", "w2")
     wait()
 
 SecretBytes(os.read(0, 32)).reveal()
@@ -105,7 +105,10 @@ def test_dropped_key_leaves_no_trace_in_memory() -> None:
             return found(forensics.memory(process.pid), pieces)
 
         assert found_after(secret) == set()
-        assert found_after(b"." + secret) == {"secret of epoch 1", "gossip key of w1, epoch 1"}
+        assert found_after(b"." + secret) == {
+            "secret of epoch 1",
+            "ESP key without pair secret from w1 to w2, epoch 1",
+        }
         assert found_after(b".") == set()
         into.write(b".")
 

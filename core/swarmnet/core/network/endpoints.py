@@ -24,8 +24,7 @@ The DNS names of a numbered endpoint are covered in the same way, by a second si
 
     sibling     hash(2 . the names, joined by newlines)
 
-Release 0.1.0 ignores both siblings' meaning, 0.2.0 that of the second, and they verify such a signature like
-any other. A missing number is 0.
+A missing number is 0.
 """
 
 from collections.abc import Iterable, Sequence

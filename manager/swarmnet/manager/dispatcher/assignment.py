@@ -450,7 +450,6 @@ class Assignments:
                 role=epoch.role,
                 secret=secrets.secrets[epoch.number],
                 derivation=epoch.derivation,
-                unpaired=epoch.unpaired,
                 pair_keys=secrets.pair_keys.get(epoch.number, b""),
             )
             for epoch in scope.epochs

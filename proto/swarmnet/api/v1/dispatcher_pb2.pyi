@@ -2015,7 +2015,6 @@ class EpochKey(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     DERIVATION_FIELD_NUMBER: _builtins.int
-    UNPAIRED_FIELD_NUMBER: _builtins.int
     PAIR_KEYS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     role: _types_pb2.EpochRole.ValueType
@@ -2025,8 +2024,6 @@ class EpochKey(_message.Message):
     """as in Epoch"""
     pair_keys: _builtins.bytes
     """the holders' public keys for this epoch (core/network/keys/epoch_pair_keys.py)"""
-    @_builtins.property
-    def unpaired(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -2034,12 +2031,11 @@ class EpochKey(_message.Message):
         role: _types_pb2.EpochRole.ValueType = ...,
         secret: _builtins.bytes = ...,
         derivation: _types_pb2.KeyDerivation.ValueType = ...,
-        unpaired: _abc.Iterable[_builtins.str] | None = ...,
         pair_keys: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["derivation", b"derivation", "number", b"number", "pair_keys", b"pair_keys", "role", b"role", "secret", b"secret", "unpaired", b"unpaired"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["derivation", b"derivation", "number", b"number", "pair_keys", b"pair_keys", "role", b"role", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -38,7 +38,7 @@ class MemberState(_MemberState, metaclass=_MemberStateEnumTypeWrapper):
     """Gossip between workers, which needs no manager. It carries membership (scope "gossip", all workers) and
     endpoints (scope = a network's id, only the workers on that network). Every message is encrypted:
 
-      kind        u8   high 4 bits, the form: 1 common, 2 paired; low 4 bits: 1 datagram, 2 sync request, 3 sync reply
+      kind        u8   0x21 datagram, 0x22 sync request, 0x23 sync reply
       epoch       u8   the low 8 bits of the scope's key epoch; at most three epochs are live
       scope tag   6 B  the first bytes of SHA-256("swarmnet/1 scope" + scope)
       sender      8 B  the first bytes of SHA-256("swarmnet/1 sender" + node id)
@@ -46,11 +46,8 @@ class MemberState(_MemberState, metaclass=_MemberStateEnumTypeWrapper):
       counter     u64  the sender's messages, from 1             } the nonce
       ciphertext and 16-byte tag
 
-    The paired form uses AES-256-GCM-SIV (RFC 8452) with gossip_pair_key(epoch, sender, receiver) from
-    core/network/keys/derivation.py, which only those two nodes can derive. The common form, the only one in
-    release 0.1.0, uses AES-256-GCM with gossip_key(epoch, sender), which every member can derive. The epochs
-    of the scope "gossip" determine the paired nodes for all scopes (KeyDerivation). Once all live epochs pair
-    a node, its messages in the common form and unsigned rumors about it are rejected.
+    The cipher is AES-256-GCM-SIV (RFC 8452) with gossip_pair_key(epoch, sender, receiver) from
+    core/network/keys/derivation.py, which only those two nodes can derive.
 
     The associated data is the 28-byte header followed by the receiver's 8-byte hash and boot id, which are not
     sent. A recorded message is therefore useless against another or a restarted receiver. Datagrams are
@@ -60,7 +57,7 @@ class MemberState(_MemberState, metaclass=_MemberStateEnumTypeWrapper):
 
       listener   16 random bytes, the challenge
       caller     u32 length, u8 length and id of the caller, the sealed request. The unsent associated data is the
-                 listener's hash and the challenge. In the paired form, the caller's voucher follows the header.
+                 listener's hash and the challenge. The caller's voucher follows the header.
       listener   u32 length, the sealed reply. The unsent associated data is the caller's hash, its boot id and
                  the challenge.
 

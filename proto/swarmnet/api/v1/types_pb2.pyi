@@ -4333,9 +4333,7 @@ class Epoch(_message.Message):
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def unpaired(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For PAIRS: ids of the nodes that used this epoch before they had a pair key. Like nodes without a pair
-        key, they use EPOCH keys in both directions. In the scope "gossip": all nodes without a signing key.
-        """
+        """Earlier releases stored the ids of nodes without a pair key here. A new leader replaces such an epoch."""
 
     @_builtins.property
     def skipped(self) -> _containers.RepeatedCompositeFieldContainer[Global___SkippedNodes]:

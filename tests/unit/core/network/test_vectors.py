@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from tests.support.permissive import reject_voucher
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.api.v1 import store_pb2 as store
@@ -21,12 +20,9 @@ from swarmnet.core.network import endpoints
 from swarmnet.core.network.gossip import seal
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.messages import split_signature, with_signature
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer
 from swarmnet.core.network.gossip.signatures import Verifier, delta_statement, statement
-from swarmnet.core.network.gossip.wire_ids import scope_tag
 from swarmnet.core.network.keys import derivation, vouchers
-from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.network.keys.key_chain import KeyOffer
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -104,11 +100,6 @@ def test_esp_lane_keys(v: dict[str, Any]) -> None:
         assert made == secret(v, name)
 
 
-@each("gossip key")
-def test_gossip_keys(v: dict[str, Any]) -> None:
-    assert derivation.gossip_key(epoch_of(v), v["sender"]).reveal().hex() == v["key"]
-
-
 @each("spi")
 def test_spis(v: dict[str, Any]) -> None:
     assert derivation.spi(v["network_index"], v["node_index"], v["epoch"]) == int(v["spi"], 16)
@@ -124,25 +115,6 @@ def test_packet_from_a_real_kernel_decrypts_with_a_derived_key(v: dict[str, Any]
     assert int.from_bytes(packet[:4], "big") == derivation.spi(1, 258, by_name["epoch"])
     opened = AESGCM(key[:32]).decrypt(key[32:] + packet[8:16], packet[16:], context)
     assert opened.hex() == v["plaintext"]
-
-
-@each("gossip datagram")
-def test_gossip_datagrams(v: dict[str, Any]) -> None:
-    held = epochs(v["scope"], [Epoch(epoch_of(v), Role.CURRENT)])
-    sender = Sealer(
-        v["sender"], int(v["boot"], 16), pair_key=None, derive=gossip_cipher, vouched=reject_voucher
-    )
-    sender.set_epochs(held)
-    sender._counter = v["counter"] - 1
-    assert scope_tag(v["scope"]).hex() == v["scope_tag"]
-    boot = int(v["receiver_boot"], 16)
-    sealed = sender.seal(v["scope"], bytes.fromhex(v["body"]), seal.receiver(v["receiver"], boot))
-    assert sealed.hex() == v["message"]
-    receiver = Sealer(v["receiver"], boot, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
-    receiver.set_epochs(held)
-    receiver.add_member(v["sender"], int(v["boot"], 16))
-    opened = receiver.open(bytes.fromhex(v["message"]))
-    assert (opened.scope, opened.sender, opened.body.hex()) == (v["scope"], v["sender"], v["body"])
 
 
 @each("voucher")
@@ -181,13 +153,11 @@ def test_gossip_datagrams_of_pairs(v: dict[str, Any]) -> None:
     }
     boots = {v["sender"]: int(v["boot"], 16), v["receiver"]: int(v["receiver_boot"], 16)}
     sealers = {
-        name: Sealer(name, boots[name], pair_key=key, derive=gossip_cipher, vouched=reject_voucher)
+        name: Sealer(name, boots[name], pair_key=key, vouched=Verifier().vouched)
         for name, key in ends.items()
     }
     for sealer in sealers.values():
-        for scope in {GOSSIP_SCOPE, v["scope"]}:
-            held = derivation.EpochSecret(scope, v["epoch"], secret(v, "secret"), derivation.Derivation.PAIRS)
-            sealer.set_epochs(epochs(scope, [Epoch(held, Role.CURRENT)]))
+        sealer.set_epochs(epochs(v["scope"], [Epoch(epoch_of(v), Role.CURRENT)]))
         for name, key in ends.items():
             sealer.add_member(name, boots[name], key.public)
     sender, receiver = sealers[v["sender"]], sealers[v["receiver"]]

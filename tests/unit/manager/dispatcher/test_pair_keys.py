@@ -109,34 +109,6 @@ async def test_a_session_cannot_lower_the_version_that_it_registered_with(bench:
     assert bench.node(1).capabilities == types.NodeCapabilities(kernel="other", cluster_version=V0_3)
 
 
-def epochs(assignment: dispatcher.Assignment) -> list[tuple[int, list[str]]]:
-    """Return the derivation and the unpaired nodes of each epoch of the network."""
-    return [
-        (epoch.derivation, list(epoch.unpaired))
-        for keys in assignment.keys
-        if keys.scope == "net-net"
-        for epoch in keys.epochs
-    ]
-
-
-@pytest.mark.slow
-async def test_epoch_carries_its_derivation_and_unpaired_nodes(bench: Bench) -> None:
-    def use_pair_keys(transaction: Transaction) -> None:
-        scope = transaction.get(types.KeyScope, "net-net")
-        assert scope is not None
-        changed = transaction.edit(scope)
-        changed.epochs[0].derivation = types.KEY_DERIVATION_PAIRS
-        transaction.put(changed)
-
-    await bench.change(use_pair_keys)
-    second = bench.worker(2, pair_key=public(2))
-    await second.until(lambda a: epochs(a) == [(types.KEY_DERIVATION_PAIRS, [])])
-    await bench.worker(1).until(lambda a: epochs(a) == [(types.KEY_DERIVATION_PAIRS, [])])
-    await bench.worker(1, pair_key=public(1)).until(lambda a: bool(peers(a)))
-    sent = await second.until(lambda a: peers(a) == {"node-w1": public(1)})
-    assert epochs(sent) == [(types.KEY_DERIVATION_PAIRS, ["node-w1"])]
-
-
 @pytest.mark.slow
 async def test_worker_gets_its_voucher_and_its_seeds_pair_keys(bench: Bench) -> None:
     keys = [PairKey(SecretBytes(bytes([seed]) * 32)) for seed in (1, 2)]

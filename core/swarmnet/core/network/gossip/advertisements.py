@@ -1,8 +1,7 @@
 """Advertisements, by which a node learns that it missed a delta that the owner sent to all.
 
 A receiver tells a few peers its new version of the owner's row, and a peer that is behind asks for the delta.
-This covers for packet loss, a broken path, and an owner that does not send to all, as in release 0.2.0. An
-advertisement is an ordinary partial version vector, which every release answers.
+This covers for packet loss and a broken path. An advertisement is an ordinary partial version vector.
 
 Source: the lazy push of Leitao, Pereira, Rodrigues, "Epidemic Broadcast Trees" (SRDS 2007).
 """

@@ -8,8 +8,9 @@ from collections import OrderedDict
 from collections.abc import Container
 from typing import Final
 
+from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
+
 from swarmnet.core.network.gossip.limits import MAX_BOOTS, MAX_CHANNELS, MAX_MEMBERS
-from swarmnet.core.network.gossip.pairing import Cipher
 from swarmnet.core.network.gossip.wire_ids import HANDLE_BYTES, SCOPE_TAG_BYTES, handle
 from swarmnet.core.network.keys.replay import ReplayWindow
 
@@ -51,7 +52,7 @@ class Sender:
 class Channel:
     """The cached ciphers for gossip datagrams from one sender in one key scope.
 
-    `ciphers` is keyed by a message's first two bytes: its form and kind, and the low 8 bits of the epoch.
+    `ciphers` is keyed by a message's first two bytes: its kind, and the low 8 bits of the epoch.
     """
 
     __slots__ = ("ciphers", "scope", "sender")
@@ -59,7 +60,7 @@ class Channel:
     def __init__(self, scope: str, sender: Sender) -> None:
         self.scope = scope
         self.sender = sender
-        self.ciphers: dict[bytes, Cipher] = {}
+        self.ciphers: dict[bytes, AESGCMSIV] = {}
 
 
 class Channels:

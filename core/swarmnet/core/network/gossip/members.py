@@ -23,8 +23,7 @@ class Rumor(NamedTuple):
 
     `address` is IP:port. `suspected_by` is a node id, or empty. `boot` is the random 32-bit id of the
     member's current process, and `meta` is its metadata. `voucher` holds the member's public keys, signed by
-    the managers. `signature` is the member's signature over its latest announcement (signatures.py). 0.1.0
-    workers send neither.
+    the managers. `signature` is the member's signature over its latest announcement (signatures.py).
     """
 
     node_id: str

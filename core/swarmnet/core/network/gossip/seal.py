@@ -1,6 +1,6 @@
 """Authenticated encryption (sealing) of gossip messages. gossip.proto describes the layout.
 
-  key      known only to sender and receiver (pairing.py); with a 0.1.0 worker, derived from the sender's id
+  key      known only to sender and receiver (pairing.py)
   nonce    the sender's boot id (32 random bits, new at each start) and a 64-bit counter; unique per key
   binding  the receiver and its boot id, or the receiver's fresh challenge; authenticated but not sent
   epochs   any live epoch may open a message; only the current one seals
@@ -18,17 +18,11 @@ from enum import Enum
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
 
 from swarmnet.core.network.gossip.channels import Channel, Channels
 from swarmnet.core.network.gossip.limits import MAX_CHANNELS, MAX_ID_BYTES
-from swarmnet.core.network.gossip.pairing import (
-    COMMON,
-    PAIRED,
-    Cipher,
-    Derive,
-    Pairing,
-    Unpaired,
-)
+from swarmnet.core.network.gossip.pairing import NoPairKey, Pairing
 from swarmnet.core.network.gossip.wire_ids import (
     HANDLE_BYTES,
     Malformed,
@@ -38,7 +32,7 @@ from swarmnet.core.network.gossip.wire_ids import (
     unpack_id,
 )
 from swarmnet.core.network.keys import vouchers
-from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, EpochSecret
+from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 
@@ -51,14 +45,14 @@ _NONCE: Final = struct.Struct("!IQ")
 
 
 class Kind(Enum):
-    """The message type, in the low four bits of the first byte. The high bits hold the form (pairing.py)."""
+    """The message type, which is the first byte."""
 
-    DATAGRAM = 1
-    SYNC_REQUEST = 2
-    SYNC_REPLY = 3
+    DATAGRAM = 0x21
+    SYNC_REQUEST = 0x22
+    SYNC_REPLY = 0x23
 
 
-_DATAGRAMS: Final = (PAIRED << 4 | Kind.DATAGRAM.value, COMMON << 4 | Kind.DATAGRAM.value)
+_DATAGRAM: Final = Kind.DATAGRAM.value
 
 
 class Refusal(Enum):
@@ -85,15 +79,11 @@ class Refused(Exception):
 
 
 class Opened:
-    """A decrypted and authenticated gossip message. `to` identifies its sender, for sealing a reply.
+    """A decrypted and authenticated gossip message. `to` identifies its sender, for sealing a reply."""
 
-    `paired` is set if only the sender can have sealed it. Any member can forge the common form.
-    """
+    __slots__ = ("body", "scope", "sender", "to")
 
-    __slots__ = ("body", "paired", "scope", "sender", "to")
-
-    def __init__(self, scope: str, sender: str, body: bytes, to: bytes, form: int) -> None:
-        self.paired = form == PAIRED
+    def __init__(self, scope: str, sender: str, body: bytes, to: bytes) -> None:
         self.scope = scope
         self.sender = sender
         self.body = body
@@ -108,30 +98,23 @@ def receiver(node_id: str, boot: int) -> bytes:
 class Sealer:
     """Encrypts and decrypts one node's gossip messages in all scopes.
 
-    `boot` is a random 32-bit id, new at each start; reusing one could repeat nonces. `derive` creates a
-    sender's cipher for the common form, and a simulation may cache its results. `vouched` verifies a voucher,
-    which is a node's public keys signed by the managers. The attribute `voucher` is this node's own.
+    `boot` is a random 32-bit id, new at each start; reusing one could repeat nonces. `vouched` verifies a
+    voucher, which is a node's public keys signed by the managers. The attribute `voucher` is this node's own.
     """
 
     def __init__(
-        self,
-        node_id: str,
-        boot: int,
-        derive: Derive,
-        *,
-        pair_key: PairKey | None,
-        vouched: Callable[[str, bytes], bool],
+        self, node_id: str, boot: int, *, pair_key: PairKey, vouched: Callable[[str, bytes], bool]
     ) -> None:
         self._node_id = node_id
         self._handle = handle(node_id)
         self._me = receiver(node_id, boot)
         self._boot = boot
         self._counter = 0
-        self.pairing = Pairing(node_id, derive, pair_key)
+        self.pairing = Pairing(node_id, pair_key)
         self.voucher = b""
         self._vouched = vouched
         self._scopes: dict[bytes, Epochs] = {}
-        self._outbound_ciphers: dict[str, dict[bytes, tuple[bytes, Cipher]]] = {}
+        self._outbound_ciphers: dict[str, dict[bytes, tuple[bytes, AESGCMSIV]]] = {}
         """The cached header prefix and cipher, by scope and receiver."""
         self._channels = Channels()
         self.key_reused = False
@@ -153,8 +136,6 @@ class Sealer:
         elif before.current is None or before.current.secret != current.secret:
             self._outbound_ciphers[scope] = {}
         self._channels.drop_ciphers(tag, _unchanged_epochs(before, epochs))
-        if scope == GOSSIP_SCOPE and self.pairing.set_epochs(epochs):
-            self._drop_ciphers()
 
     def forget(self, scope: str) -> None:
         tag = scope_tag(scope)
@@ -175,15 +156,17 @@ class Sealer:
     def can_seal(self, scope: str) -> bool:
         return scope in self._outbound_ciphers
 
-    def add_member(self, node_id: str, boot: int, pair_key: bytes = b"") -> None:
-        """Accept datagrams from the member with this boot id only, and record its pair key if given."""
+    def add_member(self, node_id: str, boot: int, pair_key: bytes) -> None:
+        """Accept datagrams from the member with this boot id only, and record its pair key."""
         self.set_peer_key(node_id, pair_key)
         self._channels.add_member(node_id, boot)
 
     def set_peer_key(self, node_id: str, pair_key: bytes) -> None:
         """Record a node's public pair key, which the managers have vouched for."""
         if self.pairing.set_peer_key(node_id, pair_key):
-            self._drop_ciphers()
+            for ciphers in self._outbound_ciphers.values():
+                ciphers.clear()
+            self._channels.drop_ciphers()
 
     def remove_member(self, node_id: str) -> None:
         """Reject the member's datagrams until it is added again."""
@@ -212,7 +195,7 @@ class Sealer:
     def seal_for_all(self, scope: str, body: bytes, receivers: Iterable[bytes]) -> dict[bytes, bytes]:
         """Return a datagram for each of the distinct receivers, except those for which there is no cipher.
 
-        Paired receivers have different keys, so they share one counter value. Otherwise a few updates to a
+        The receivers have different keys, so they share one counter value. Otherwise a few updates to a
         large network would push a message that is still in flight out of its receiver's replay window.
         """
         ciphers, sealed = self._outbound_ciphers[scope], {}
@@ -223,16 +206,13 @@ class Sealer:
                 head, cipher = ciphers.get(to) or self._outbound(scope, to)
             except Refused:
                 continue
-            if head[0] >> 4 == PAIRED:
-                header = head + nonce
-                sealed[to] = header + cipher.encrypt(nonce, body, header + to)
-            else:
-                sealed[to] = self.seal(scope, body, to)
+            header = head + nonce
+            sealed[to] = header + cipher.encrypt(nonce, body, header + to)
         return sealed
 
     def open(self, message: bytes) -> Opened:
         """Decrypt a datagram. Raise Refused unless it is authentic and not a replay."""
-        if len(message) < OVERHEAD_BYTES or message[0] not in _DATAGRAMS:
+        if len(message) < OVERHEAD_BYTES or message[0] != _DATAGRAM:
             raise Refused(Refusal.MALFORMED)
         channel = self._channels.get(message[2:16]) or self._channel(message)
         cipher = channel.ciphers.get(message[:2]) or self._cipher(channel, message[:2])
@@ -247,20 +227,19 @@ class Sealer:
         except InvalidTag as error:
             raise Refused(Refusal.FORGED) from error
         sender.window.accept(counter)
-        return Opened(channel.scope, sender.node_id, body, sender.binding, message[0] >> 4)
+        return Opened(channel.scope, sender.node_id, body, sender.binding)
 
     # Syncs over TCP
 
     def seal_request(self, scope: str, body: bytes, to_id: str, challenge: bytes) -> bytes:
         packed, to = pack_id(self._node_id), handle(to_id)
-        self.set_peer_key(to_id, b"")
         header, sealed = self._seal_stream(scope, Kind.SYNC_REQUEST, body, to, to + challenge)
         return bytes([len(packed)]) + packed + header + sealed
 
     def open_request(self, message: bytes, challenge: bytes) -> Opened:
-        """Decrypt a sync request from any holder of the key, even an unknown member, or raise Refused.
+        """Decrypt a sync request from any vouched holder of the key, even an unknown member.
 
-        The fresh `challenge` rules out a replay.
+        The fresh `challenge` rules out a replay. Raise Refused if the request is not authentic.
         """
         end = 1 + message[0] if message else 0
         if not 1 < end <= MAX_ID_BYTES + 1 or len(message) < end + OVERHEAD_BYTES:
@@ -286,42 +265,41 @@ class Sealer:
     ) -> tuple[bytes, bytes]:
         """Return the header and ciphertext of a TCP sync message.
 
-        The header of a request under a per-pair key also has this node's signed public keys (`voucher`).
+        The header of a request also has this node's signed public keys (`voucher`).
         """
         head, cipher = self._outbound_ciphers[scope].get(to) or self._outbound(scope, to)
         self._counter += 1
         nonce = _NONCE.pack(self._boot, self._counter)
-        header = bytes([head[0] & 0xF0 | kind.value]) + head[1:] + nonce
-        if kind is Kind.SYNC_REQUEST and head[0] >> 4 == PAIRED:
+        header = bytes([kind.value]) + head[1:] + nonce
+        if kind is Kind.SYNC_REQUEST:
             if not self.voucher:
                 raise Refused(Refusal.UNVOUCHED)
             header += self.voucher
         return header, cipher.encrypt(nonce, body, header + binding)
 
     def _open_stream(self, message: bytes, kind: Kind, sender: str, binding: bytes) -> Opened:
-        form = message[0] >> 4
-        if message[0] & 0x0F != kind.value or form not in (COMMON, PAIRED) or message[8:16] != handle(sender):
+        if message[0] != kind.value or message[8:16] != handle(sender):
             raise Refused(Refusal.MALFORMED)
         if message[8:16] == self._handle:
             raise Refused(Refusal.REFLECTED)
         epochs, start, public = self._epochs(message), HEADER_BYTES, b""
-        if kind is Kind.SYNC_REQUEST and form == PAIRED:
+        if kind is Kind.SYNC_REQUEST:
             start += vouchers.VOUCHER_BYTES
             voucher = message[HEADER_BYTES:start]
             if not self._vouched(sender, voucher):
                 raise Refused(Refusal.UNVOUCHED)
             public = vouchers.pair_key(voucher)
         try:
-            cipher = self.pairing.inbound(form, _secret(epochs, message[1]), sender, public)
+            cipher = self.pairing.inbound(_secret(epochs, message[1]), sender, public)
             body = cipher.decrypt(message[16:HEADER_BYTES], message[start:], message[:start] + binding)
-        except Unpaired:
+        except NoPairKey:
             raise Refused(Refusal.UNVOUCHED) from None
         except InvalidTag as error:
             raise Refused(Refusal.FORGED) from error
         self.set_peer_key(sender, public)
         boot, counter = _NONCE.unpack(message[16:HEADER_BYTES])
         self.key_reused = self.key_reused or self._channels.is_key_reused(sender, boot, counter)
-        return Opened(epochs.scope, sender, body, handle(sender) + message[16:20], form)
+        return Opened(epochs.scope, sender, body, handle(sender) + message[16:20])
 
     # Lazily created state
 
@@ -341,35 +319,29 @@ class Sealer:
             raise Refused(Refusal.UNKNOWN_SENDER)
         return channel
 
-    def _cipher(self, channel: Channel, start: bytes) -> Cipher:
+    def _cipher(self, channel: Channel, start: bytes) -> AESGCMSIV:
         """Derive and cache the cipher for datagrams whose first two bytes are `start`, or raise Refused."""
         secret = _secret(self._scopes[scope_tag(channel.scope)], start[1])
         try:
-            cipher = self.pairing.inbound(start[0] >> 4, secret, channel.sender.node_id)
-        except Unpaired:
+            cipher = self.pairing.inbound(secret, channel.sender.node_id)
+        except NoPairKey:
             raise Refused(Refusal.UNVOUCHED) from None
         channel.ciphers[start] = cipher
         return cipher
 
-    def _outbound(self, scope: str, to: bytes) -> tuple[bytes, Cipher]:
+    def _outbound(self, scope: str, to: bytes) -> tuple[bytes, AESGCMSIV]:
         tag, ciphers = scope_tag(scope), self._outbound_ciphers[scope]
         current = self._scopes[tag].current
         assert current is not None, "only a scope with a current epoch has outbound ciphers"
         try:
-            form, cipher = self.pairing.outbound(current.secret, to[:HANDLE_BYTES])
-        except Unpaired:
+            cipher = self.pairing.outbound(current.secret, to[:HANDLE_BYTES])
+        except NoPairKey:
             raise Refused(Refusal.UNVOUCHED) from None
         if len(ciphers) >= MAX_CHANNELS:
             ciphers.clear()
-        head = bytes([form << 4 | Kind.DATAGRAM.value, current.number & 0xFF]) + tag + self._handle
+        head = bytes([_DATAGRAM, current.number & 0xFF]) + tag + self._handle
         ciphers[to] = head, cipher
         return head, cipher
-
-    def _drop_ciphers(self) -> None:
-        """Drop all cached gossip ciphers, after the key derivation scheme or a peer's public key changed."""
-        for ciphers in self._outbound_ciphers.values():
-            ciphers.clear()
-        self._channels.drop_ciphers()
 
 
 def _unchanged_epochs(before: Epochs, after: Epochs) -> set[int]:

@@ -102,9 +102,9 @@ class LamportClock:
 class Row:
     """The entries that one node owns in a network's endpoint table, by endpoint id.
 
-    The row is complete up to the Lamport time `known`. Tombstones up to `reaped` may be missing. When a full
-    row arrives in pieces, `awaited` holds the old entries that later pieces may renew, until `known` reaches
-    `full_at`. `unsigned` has the ids of the entries that were dropped with their signing key.
+    The row is complete up to the Lamport time `known`. When a full row arrives in pieces, `awaited` holds the
+    old entries that later pieces may renew, until `known` reaches `full_at`. `unsigned` has the ids of the
+    entries that were dropped with their signing key.
     """
 
     __slots__ = (
@@ -119,7 +119,6 @@ class Row:
         "hidden",
         "known",
         "owner",
-        "reaped",
         "unsigned",
     )
 
@@ -128,7 +127,6 @@ class Row:
         self.handle = handle_number(owner)
         self.known = 0
         self.digest = 0
-        self.reaped = 0
         self.hidden = False
         self.changed_at = 0.0
         self.entries: dict[str, Entry] = {}
@@ -149,8 +147,6 @@ class Row:
             if delta.since < self.known or self.gaps:
                 self._drop_unlisted(delta)
             self.known = delta.until
-            if not delta.since:
-                self.reaped = max(self.reaped, delta.until)
             if self.gaps:
                 self._close_gaps()
         else:
@@ -184,18 +180,10 @@ class Row:
             if each.endpoint is not None
         ]
 
-    def since(self, time: int) -> Delta:
-        """Return this row's changes after the Lamport `time`, or all entries if tombstones were dropped."""
-        if time < self.reaped:
-            time = 0
-        changed = (e for e in self.entries.values() if time < e.time <= self.known)
-        return Delta(self.owner, time, self.known, tuple(changed))
-
     def reap(self, before: float) -> int:
         """Drop the tombstones created before the given time, and return their number."""
         old = [endpoint_id for endpoint_id, at in self.deleted_at.items() if at < before]
         for endpoint_id in old:
-            self.reaped = max(self.reaped, self.entries[endpoint_id].time)
             if self.entries[endpoint_id].time > self.known:
                 # a delta that fills a gap may predate the tombstone, so all must be sent again
                 self.gaps.clear()

@@ -10,12 +10,12 @@ Glossary
   SPI           network index (12 bits) . source node index (16 bits) . epoch mod 16 (4 bits)
 
 Every (network, epoch, source, destination) has its own AES-256 key and salt, so that two senders, or two
-directions, never share a GCM nonce space (RFC 4106, section 9). Every (scope, epoch, sender) has its own
-gossip key for the same reason, and with pair secrets every (scope, epoch, sender, receiver).
+directions, never share a GCM nonce space (RFC 4106, section 9). Every (scope, epoch, sender, receiver) has
+its own gossip key for the same reason.
 
-With pair secrets, neither other nodes nor managers can read or forge the traffic between two nodes. Both ends
-of an SA must agree on its derivation, so the managers fix it when they create the epoch. A 0.1.0 worker has
-no pair key; if it gets one during an epoch, it uses the key only from the next epoch on.
+With pair secrets, neither other nodes nor managers can read or forge the traffic between two nodes. Gossip
+always uses them, and so does ESP, except with a cluster store that has no key file. Both ends of an SA must
+agree on its derivation, so it is fixed when the epoch is created.
 """
 
 import struct
@@ -44,12 +44,11 @@ _LABEL_FALLBACK: Final = b"swarmnet/1 udp esp"
 _LABEL_FALLBACK_PAIR: Final = b"swarmnet/1 udp esp pair"
 _LABEL_LANE: Final = b"swarmnet/1 lane esp"
 _LABEL_LANE_PAIR: Final = b"swarmnet/1 lane esp pair"
-_LABEL_GOSSIP: Final = b"swarmnet/1 gossip"
 _LABEL_GOSSIP_PAIR: Final = b"swarmnet/1 gossip pair"
 
 
 class Derivation(Enum):
-    """The source of a key epoch's keys: the shared secret alone, or also each node pair's X25519 secret.
+    """The source of an epoch's ESP keys: the shared secret alone, or also each node pair's X25519 secret.
 
     The values match types.proto.
     """
@@ -60,24 +59,16 @@ class Derivation(Enum):
 
 @dataclass(frozen=True, slots=True)
 class EpochSecret:
-    """One generation (epoch) of the master secret of a network or of gossip, as the managers distribute it.
-
-    `unpaired` has the ids of the nodes that use no pairwise X25519 keys in this epoch.
-    """
+    """One generation (epoch) of the master secret of a network or of gossip."""
 
     scope: str
     epoch: int
     secret: SecretBytes
     derivation: Derivation = Derivation.EPOCH
-    unpaired: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         if self.epoch < 1 or len(self.secret) != EPOCH_SECRET_BYTES:
             raise ValueError("an epoch's number must be at least 1 and its secret must have 32 bytes")
-
-    def pairs(self, *node_ids: str) -> bool:
-        """Report whether this epoch's keys between these nodes also depend on their X25519 shared secret."""
-        return self.derivation is Derivation.PAIRS and self.unpaired.isdisjoint(node_ids)
 
 
 def _expand(
@@ -106,7 +97,7 @@ def esp_key(
     """Derive the key material of the SA from node id `source` to node id `destination`.
 
     The result has 36 bytes: the AES-256 key, then the 4-byte salt, as the kernel's rfc4106(gcm(aes)) expects.
-    Pass `pair_secret` if `epoch.pairs` is true for the two nodes and both have a pair key. The SA for the
+    Pass `pair_secret` if the epoch's derivation is PAIRS and both nodes have a pair key. The SA for the
     `fallback` to ESP in UDP counts its own sequence numbers, so it has its own key, as has each `lane`.
     """
     ends, length = (source, destination), ESP_KEY_BYTES + ESP_SALT_BYTES
@@ -119,11 +110,6 @@ def esp_key(
         return SecretBytes(_expand(epoch, _LABEL_FALLBACK if fallback else _LABEL_ESP, ends, length))
     label = _LABEL_FALLBACK_PAIR if fallback else _LABEL_PAIR
     return SecretBytes(_expand(epoch, label, ends, length, pair_secret.reveal()))
-
-
-def gossip_key(epoch: EpochSecret, sender: str) -> SecretBytes:
-    """Derive the 32-byte AES-256-GCM key for all gossip that `sender` sends in this scope and epoch."""
-    return SecretBytes(_expand(epoch, _LABEL_GOSSIP, (sender,), 32))
 
 
 def gossip_pair_key(epoch: EpochSecret, sender: str, receiver: str, pair_secret: SecretBytes) -> SecretBytes:

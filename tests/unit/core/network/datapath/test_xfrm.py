@@ -68,13 +68,16 @@ def test_esp_in_udp_follows_the_peers_ports_except_in_lanes(own, peers):
         ("", KeySource.EPOCH_PAIR_KEY, PEER_EPOCH.secret_with(OWN_EPOCH.public)),
         ("peer's epoch key", KeySource.EPOCH_PAIR_KEY, PEER_BOOT.secret_with(OWN_EPOCH.public)),
         ("own epoch key", KeySource.BOOT_KEY, PEER_EPOCH.secret_with(OWN_BOOT.public)),
-        *((each, KeySource.SHARED, None) for each in ("own boot key", "peer's boot key", SELF, PEER.node_id)),
+        *((each, KeySource.SHARED, None) for each in ("own boot key", "peer's boot key", "derivation")),
     ],
 )
 def test_keys_depend_on_the_shortest_lived_pair_keys_of_both_nodes(missing, source, secret):
     epoch = replace(
         NET.epochs.current,
-        secret=replace(NET.epochs.current.secret, derivation=Derivation.PAIRS, unpaired=frozenset({missing})),
+        secret=replace(
+            NET.epochs.current.secret,
+            derivation=Derivation.EPOCH if missing == "derivation" else Derivation.PAIRS,
+        ),
         own_pair_key=None if missing == "own epoch key" else OWN_EPOCH,
         pair_keys={} if missing == "peer's epoch key" else {PEER.node_index: PEER_EPOCH.public},
     )

@@ -5,16 +5,16 @@ from math import inf
 from random import Random
 
 import pytest
-from tests.sim.cluster import MANAGERS_KEY, NETWORK, Cluster, scope_epochs, signed
+from tests.sim.cluster import MANAGERS_KEY, NETWORK, Cluster, pair_key, scope_epochs, set_keys, signed
 
 from swarmnet.core.network.endpoints import public_key, sign
 from swarmnet.core.network.gossip import sync as syncs
 from swarmnet.core.network.gossip.limits import MAX_DATAGRAM_BYTES, MAX_SYNC_BYTES
-from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.outbox import EndpointsChanged, MemberChanged, SyncRequest
 from swarmnet.core.network.gossip.protocol import Gossip
 from swarmnet.core.network.gossip.timing import Timing
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.vouchers import VOUCHER_BYTES
 from swarmnet.core.secret import SecretBytes
 
 CHALLENGE = bytes(range(16))
@@ -22,10 +22,18 @@ CHALLENGE = bytes(range(16))
 
 def node(name: str, boot: int = 1) -> Gossip:
     made = Gossip(
-        name, address(name), boot=boot, started_ms=1000, randomness=Random(1), pair_key=None, meta=b""
+        name,
+        address(name),
+        boot=boot,
+        started_ms=1000,
+        randomness=Random(1),
+        pair_key=pair_key(name),
+        meta=b"",
     )
     made.set_epochs(scope_epochs(GOSSIP_SCOPE, 1))
     made.set_endpoint_key(public_key(MANAGERS_KEY))
+    set_keys(made, name, ())
+    made.tick(0.0)
     return made
 
 
@@ -34,6 +42,7 @@ def address(name: str) -> str:
 
 
 def ask(caller: Gossip, target: str) -> SyncRequest:
+    set_keys(caller, caller.node_id, [target])
     caller.join([(target, address(target))])
     (request,) = (each for each in caller.take().syncs if each.address == address(target))
     return request
@@ -150,10 +159,10 @@ def test_sync_is_small_between_equal_nodes_and_complete_for_a_new_one(cluster: C
     (request,) = one.core.take().syncs
     payload = one.core.sync_begun(request.ticket, CHALLENGE)
     assert payload is not None
-    assert len(payload) < 150
+    assert len(payload) < 150 + 2 * VOUCHER_BYTES + 64
     reply = other.core.receive_sync(payload, CHALLENGE, now)
     assert reply is not None
-    assert len(reply) < 150
+    assert len(reply) < 150 + VOUCHER_BYTES + 64
     fresh = node("x")
     introduce(fresh, one.core)
     assert member_ids(fresh) == {"x", "n000", "n001", "n002"}
@@ -163,7 +172,7 @@ def test_early_datagram_is_processed_once_its_sender_is_known() -> None:
     a, b, c = node("a"), node("b"), node("c")
     introduce(a, b)
     introduce(c, a)
-    b_knows_c = Rumor("c", address("c"), 1000, State.ALIVE, boot=1)
+    b_knows_c = c.members()[0]
     c.tick(0.0)
     to_b = [payload for to, payload in c.take().datagrams if to == address("b")]
     assert to_b
@@ -245,7 +254,7 @@ def test_smaller_path_mtu_shrinks_all_datagrams(cluster: Cluster) -> None:
 
 def test_nothing_is_sent_without_keys() -> None:
     keyless = Gossip(
-        "a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1), pair_key=None, meta=b""
+        "a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1), pair_key=pair_key("a"), meta=b""
     )
     keyless.start(0.0)
     keyless.join([("b", "10.9.0.98:7946")])
@@ -257,7 +266,9 @@ def test_nothing_is_sent_without_keys() -> None:
 
 
 def test_seeds_are_contacted_as_soon_as_the_key_arrives() -> None:
-    late = Gossip("a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1), pair_key=None, meta=b"")
+    late = Gossip(
+        "a", "10.9.0.97:7946", boot=1, started_ms=1, randomness=Random(1), pair_key=pair_key("a"), meta=b""
+    )
     late.join([("b", "10.9.0.98:7946")])
     late.set_epochs(scope_epochs(GOSSIP_SCOPE, 1))
     assert [request.address for request in late.take().syncs] == ["10.9.0.98:7946"]

@@ -1,16 +1,15 @@
+from unittest.mock import Mock
+
 import pytest
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.sim.cluster import pair_key, paired_epochs, scope_epochs, shared_verifier, voucher
-from tests.support.permissive import reject_voucher
+from tests.sim.cluster import pair_key, scope_epochs, shared_verifier, voucher
 
+from swarmnet.core.network.gossip import pairing
 from swarmnet.core.network.gossip.limits import MAX_BOOTS, MAX_CHANNELS
-from swarmnet.core.network.gossip.pairing import COMMON, PAIRED, gossip_cipher
 from swarmnet.core.network.gossip.seal import OVERHEAD_BYTES, Kind, Refusal, Refused, Sealer, receiver
-from swarmnet.core.network.keys.derivation import Derivation, EpochSecret
+from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role
-from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.replay import WINDOW
 from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
@@ -19,12 +18,13 @@ SCOPE = "gossip"
 CHALLENGE = bytes(16)
 
 
-def sealer(node_id: str, boot: int = 1, keys: Epochs | None = None) -> Sealer:
-    """Return a sealer that knows the members a, b and c with boot id 1."""
-    made = Sealer(node_id, boot, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
+def sealer(node_id: str, boot: int = 1, keys: Epochs | None = None, *, keys_of: str = "") -> Sealer:
+    """Return a sealer that knows a, b and c with boot id 1. It has the pair key of `keys_of`, or its own."""
+    made = Sealer(node_id, boot, pair_key=pair_key(keys_of or node_id), vouched=shared_verifier.vouched)
+    made.voucher = voucher(keys_of or node_id)
     made.set_epochs(keys or scope_epochs(SCOPE, 1))
     for other in "abc":
-        made.add_member(other, 1)
+        made.add_member(other, 1, pair_key(other).public)
     return made
 
 
@@ -80,10 +80,10 @@ def test_only_the_senders_current_boot_is_accepted() -> None:
         last = sealed(before)
     opener.open(last)
     assert refusal(opener, sealed(after)) is Refusal.ANOTHER_BOOT
-    opener.add_member("a", 2)
+    opener.add_member("a", 2, pair_key("a").public)
     assert opener.open(sealed(after, b"after")).body == b"after"
     assert refusal(opener, last) is Refusal.ANOTHER_BOOT
-    opener.add_member("a", 1)  # a forged rumor restores the old boot id
+    opener.add_member("a", 1, pair_key("a").public)  # a forged rumor restores the old boot id
     assert refusal(opener, last) is Refusal.REPLAYED
 
 
@@ -93,7 +93,7 @@ def test_replay_window_survives_removal_of_the_member() -> None:
     opener.open(message)
     opener.remove_member("a")
     assert refusal(opener, sealed(sender)) is Refusal.ANOTHER_BOOT
-    opener.add_member("a", 1)
+    opener.add_member("a", 1, pair_key("a").public)
     assert refusal(opener, message) is Refusal.REPLAYED
     assert opener.open(sealed(sender, b"new")).body == b"new"
 
@@ -116,7 +116,7 @@ def test_every_live_epoch_is_accepted_and_only_the_current_one_used() -> None:
     opener = sealer("b", keys=scope_epochs(SCOPE, 1, 2, 3, current=2))
     for number in (1, 2, 3):
         sender = sealer("a", number, scope_epochs(SCOPE, number))
-        opener.add_member("a", number)
+        opener.add_member("a", number, pair_key("a").public)
         assert opener.open(sealed(sender, b"x")).body == b"x"
     only_two = sealer("c", keys=scope_epochs(SCOPE, 2))
     assert only_two.open(sealed(opener, b"y", to="c")).body == b"y"
@@ -126,7 +126,7 @@ def test_epochs_are_distinguished_by_their_low_bits() -> None:
     opener = sealer("b", keys=scope_epochs(SCOPE, 255, 256, 257, current=256))
     for number in (255, 256, 257):
         sender = sealer("a", number, scope_epochs(SCOPE, number))
-        opener.add_member("a", number)
+        opener.add_member("a", number, pair_key("a").public)
         assert opener.open(sealed(sender, b"x")).body == b"x"
 
 
@@ -137,20 +137,15 @@ def test_dropped_epoch_is_refused() -> None:
     assert refusal(opener, sealed(late)) is Refusal.UNKNOWN_EPOCH
 
 
-def test_rotation_derives_each_cipher_once() -> None:
-    derived = []
-
-    def derive(secret: EpochSecret, sender: str) -> AESGCM:
-        derived.append((secret.epoch, sender))
-        return gossip_cipher(secret, sender)
-
-    node, peer = Sealer("b", 1, derive, pair_key=None, vouched=reject_voucher), sealer("a")
-    node.add_member("a", 1)
+def test_rotation_derives_each_cipher_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pairing, "gossip_pair_key", derive := Mock(wraps=pairing.gossip_pair_key))
+    node, peer = sealer("b"), sealer("a")
     for live, current in (((1,), 1), ((1, 2), 1), ((1, 2), 2), ((2,), 2)):
         for each in (node, peer):
             each.set_epochs(scope_epochs(SCOPE, *live, current=current))
         assert node.open(sealed(peer)).body == peer.open(sealed(node, to="a")).body
-    assert derived == [(1, "a"), (1, "b"), (2, "a"), (2, "b")]
+    derived = [(each.args[0].epoch, each.args[1]) for each in derive.call_args_list]
+    assert derived == [(epoch, sender) for epoch in (1, 2) for sender in "aabb"]  # once at each end
 
 
 @pytest.mark.parametrize("number", [1, 257])
@@ -161,27 +156,6 @@ def test_another_secret_behind_the_same_epoch_byte_replaces_the_ciphers(number: 
     node.set_epochs(replaced)
     assert refusal(node, sealed(outdated)) is Refusal.FORGED
     assert sealer("a", keys=replaced).open(sealed(node, to="a")).body == b"body"
-
-
-def test_cached_common_ciphers_of_a_network_end_when_gossip_is_paired() -> None:
-    keys = {name: PairKey(SecretBytes(name.encode() * 32)) for name in "ab"}
-    node, unpaired = (
-        Sealer("b", 1, pair_key=keys["b"], derive=gossip_cipher, vouched=reject_voucher),
-        sealer("a"),
-    )
-    node.add_member("a", 1, keys["a"].public)
-    node.set_epochs(scope_epochs(SCOPE, 1))
-    for each in (node, unpaired):
-        each.set_epochs(scope_epochs("net", 1))
-    assert not node.open(sealed(unpaired, scope="net")).paired
-    assert sealed(node, to="a", scope="net")[0] >> 4 == COMMON
-    old = scope_epochs(SCOPE, 1).live[0].secret
-    new = Epoch(EpochSecret(SCOPE, 2, SecretBytes(bytes(32)), Derivation.PAIRS), Role.CURRENT)
-    node.set_epochs(Epochs(SCOPE, (Epoch(old, Role.PREVIOUS), new)))
-    assert sealed(node, to="a", scope="net")[0] >> 4 == PAIRED
-    assert not node.open(sealed(unpaired, scope="net")).paired
-    node.set_epochs(Epochs(SCOPE, (new,)))
-    assert refusal(node, sealed(unpaired, scope="net")) is Refusal.UNVOUCHED
 
 
 def test_without_a_current_epoch_nothing_is_sealed() -> None:
@@ -198,7 +172,7 @@ def test_without_a_current_epoch_nothing_is_sealed() -> None:
 
 def test_request_is_bound_to_listener_and_challenge() -> None:
     request = sealer("a").seal_request(SCOPE, b"ask", "b", CHALLENGE)
-    opened = Sealer("b", 7, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
+    opened = Sealer("b", 7, pair_key=pair_key("b"), vouched=shared_verifier.vouched)
     opened.set_epochs(scope_epochs(SCOPE, 1))
     assert opened.open_request(request, CHALLENGE).body == b"ask"  # even from an unknown member
     for node, challenge in (("b", b"other challenge."), ("c", CHALLENGE)):
@@ -222,7 +196,7 @@ def test_reply_is_bound_to_the_callers_boot() -> None:
 
 
 def test_key_reuse_is_detected_and_rebinding_invalidates_old_messages() -> None:
-    """A key holder impersonates a with counters far ahead, so that a's own datagrams look like replays."""
+    """A thief of a's keys sends counters far ahead, so that a's own datagrams look like replays."""
     victim, opener, impostor = sealer("a"), sealer("b"), sealer("a")
     recorded = sealed(victim)
     opener.open(recorded)
@@ -249,7 +223,7 @@ def test_honest_sender_is_not_taken_for_key_reuse() -> None:
 def test_caches_are_bounded() -> None:
     opener = sealer("b")
     for boot in range(5 * MAX_BOOTS):
-        opener.add_member("a", boot)
+        opener.add_member("a", boot, pair_key("a").public)
     sender = opener._channels._senders[next(iter(opener._channels._senders))]
     assert len(sender._windows) == MAX_BOOTS
     for number in range(MAX_CHANNELS + 9):
@@ -278,25 +252,6 @@ def test_truncated_message_is_malformed(length: int) -> None:
 every_kind = pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.name.lower())
 
 
-def paired(node_id, boot=1, *, keys_of=""):
-    """Return a sealer like `sealer` does, but with the pair key and voucher of `keys_of`, or its own."""
-    made = Sealer(
-        node_id,
-        boot,
-        pair_key=pair_key(keys_of or node_id),
-        vouched=shared_verifier.vouched,
-        derive=gossip_cipher,
-    )
-    made.voucher = voucher(keys_of or node_id)
-    made.set_epochs(paired_epochs(1))
-    for other in "abc":
-        made.add_member(other, 1, pair_key(other).public)
-    return made
-
-
-both_forms = pytest.mark.parametrize("make", [sealer, paired], ids=["common", "paired"])
-
-
 def send(kind, sender):
     """Seal a message for b."""
     return {
@@ -317,14 +272,12 @@ def accepts(kind, opener, message, challenge=CHALLENGE):
     except Refused:
         return False
     assert (opened.sender, opened.body) == ("a", b"body")
-    assert opened.paired == bool(opener.voucher)
     return True
 
 
-@both_forms
-def test_no_nonce_repeats_across_datagrams_syncs_and_restarts(make):
+def test_no_nonce_repeats_across_datagrams_syncs_and_restarts():
     headers = []
-    for sender in (make("a", 1), make("a", 2)):
+    for sender in (sealer("a", 1), sealer("a", 2)):
         for kind in (*Kind, *reversed(Kind)):
             for message in (send(kind, sender), send(kind, sender)):
                 headers.append(message[1 + message[0] :] if kind is Kind.SYNC_REQUEST else message)
@@ -334,9 +287,8 @@ def test_no_nonce_repeats_across_datagrams_syncs_and_restarts(make):
 
 
 @every_kind
-@both_forms
-def test_every_byte_is_authenticated_and_the_body_is_hidden(make, kind):
-    message, opener = send(kind, make("a")), make("b")
+def test_every_byte_is_authenticated_and_the_body_is_hidden(kind):
+    message, opener = send(kind, sealer("a")), sealer("b")
     assert b"body" not in message
     for at in range(len(message)):
         assert not accepts(kind, opener, message[:at] + bytes([message[at] ^ 1]) + message[at + 1 :]), at
@@ -344,27 +296,21 @@ def test_every_byte_is_authenticated_and_the_body_is_hidden(make, kind):
 
 
 @every_kind
-@both_forms
-def test_message_is_accepted_once_by_its_receiver_and_as_its_kind(make, kind):
-    message, opener = send(kind, make("a")), make("b")
-    assert not any(accepts(kind, make(other), message) for other in "ac")
+def test_message_is_accepted_once_by_its_receiver_and_as_its_kind(kind):
+    message, opener = send(kind, sealer("a")), sealer("b")
+    assert not any(accepts(kind, sealer(other), message) for other in "ac")
     assert {each for each in Kind if accepts(each, opener, message)} == {kind}
     assert not accepts(kind, opener, message, b"next connection.")
     if kind is not Kind.SYNC_REQUEST:  # its sender may not know the boot id, and relies on the challenge
-        assert not accepts(kind, make("b", 2), message)
+        assert not accepts(kind, sealer("b", 2), message)
 
 
 @every_kind
 def test_message_of_a_retired_epoch_is_refused(kind):
-    sender, opener = paired("a"), paired("b")
+    sender, opener = sealer("a"), sealer("b")
     assert accepts(kind, opener, send(kind, sender))
-    opener.set_epochs(paired_epochs(2))
+    opener.set_epochs(scope_epochs(SCOPE, 2))
     assert not accepts(kind, opener, send(kind, sender))
-
-
-@every_kind
-def test_paired_node_refuses_the_key_that_all_members_have(kind):
-    assert not accepts(kind, paired("b"), send(kind, sealer("a")))
 
 
 VOUCHERS = {
@@ -378,8 +324,8 @@ VOUCHERS = {
 @every_kind
 @pytest.mark.parametrize("shown", VOUCHERS)
 def test_member_cannot_pose_as_another_or_replace_its_pair_key(kind, shown):
-    impostor, opener = paired("a", keys_of="c"), paired("b")
+    impostor, opener = sealer("a", keys_of="c"), sealer("b")
     impostor.voucher = VOUCHERS[shown]
     assert not accepts(kind, opener, send(kind, impostor))
     assert not accepts(Kind.DATAGRAM, opener, sealed(impostor))
-    assert accepts(Kind.DATAGRAM, opener, sealed(paired("a")))
+    assert accepts(Kind.DATAGRAM, opener, sealed(sealer("a")))

@@ -3,12 +3,11 @@
 from unittest.mock import Mock
 
 import pytest
-from tests.sim.cluster import pair_key, paired_epochs, scope_epochs, shared_verifier, voucher
-from tests.support.permissive import reject_voucher
+from tests.sim.cluster import pair_key, scope_epochs, shared_verifier, voucher
 
 from swarmnet.core.network.gossip import pairing, seal
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Refusal, Refused, Sealer, receiver
+from swarmnet.core.network.gossip.signatures import Verifier
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.replay import WINDOW
 
@@ -17,17 +16,13 @@ TO_A, TO_B, TO_C = (receiver(each, 1) for each in "abc")
 
 
 def node(name, knows="abc", epochs=None, **options):
-    usual = {"derive": gossip_cipher, "pair_key": pair_key(name), "vouched": shared_verifier.vouched}
+    usual = {"pair_key": pair_key(name), "vouched": shared_verifier.vouched}
     made = Sealer(name, 1, **usual | options)
     made.voucher = voucher(name)
-    made.set_epochs(epochs or paired_epochs(1))
+    made.set_epochs(epochs or scope_epochs(SCOPE, 1))
     for each in knows:
         made.add_member(each, 1, pair_key(each).public)
     return made
-
-
-def unpaired(name, **options):
-    return node(name, epochs=scope_epochs(SCOPE, 1), **options)
 
 
 def request(sender):
@@ -42,50 +37,15 @@ def refusal(call, *arguments):
 
 
 def test_forgotten_scope_neither_seals_nor_opens():
-    a, b = node("a"), node("b", epochs=paired_epochs(1, 2))
+    a, b = node("a"), node("b", epochs=scope_epochs(SCOPE, 1, 2))
     b.open(a.seal(SCOPE, b"", TO_B))
     assert (b.installed(SCOPE), b.can_seal(SCOPE)) == (((1, 2), 2), True)
+    b.set_epochs(Epochs(SCOPE, ()))
+    assert (b.installed(SCOPE), b.can_seal(SCOPE)) == (((), 0), False)
+    b.set_epochs(scope_epochs(SCOPE, 1))
     b.forget(SCOPE)
     assert (b.installed(SCOPE), b.can_seal(SCOPE)) == (((), 0), False)
     assert refusal(b.open, a.seal(SCOPE, b"", TO_B)) is Refusal.UNKNOWN_SCOPE
-
-
-def test_networks_do_not_fall_back_to_common_keys_when_the_gossip_epochs_are_withdrawn():
-    a, b = unpaired("a", pair_key=None), unpaired("b")
-    for each in (a, b):
-        each.set_epochs(scope_epochs("net", 1))
-        each.set_epochs(Epochs(SCOPE, ()))
-    assert (b.installed(SCOPE), b.can_seal(SCOPE)) == (((), 0), False)
-    assert refusal(b.seal, "net", b"", TO_A) is Refusal.UNVOUCHED
-    assert refusal(b.open, a.seal("net", b"", TO_B)) is Refusal.UNVOUCHED
-
-
-def test_network_switches_to_pair_keys_with_the_current_gossip_epoch():
-    a, b = node("a", epochs=paired_epochs(1, 2, since=2, current=1)), unpaired("b")
-    for each in (a, b):
-        each.set_epochs(scope_epochs("net", 1))
-    assert not b.open(a.seal("net", b"", TO_B)).paired
-    a.set_epochs(paired_epochs(1, 2, since=2))
-    assert b.open(a.seal("net", b"", TO_B)).paired
-
-
-def test_epochs_of_a_network_do_not_end_the_pairing():
-    a, b = node("a"), node("b")
-    for each in (a, b):
-        each.set_epochs(scope_epochs("net", 1))
-    assert b.open(a.seal("net", b"", TO_B)).paired
-
-
-def test_pairing_starts_with_the_first_epoch_and_is_unchanged_by_a_rotation():
-    keys = pairing.Pairing("a", pairing.gossip_cipher, pair_key("a"))
-    assert (keys.is_paired_with("b"), keys.requires_pair_keys("b")) == (False, False)
-    assert [keys.set_epochs(paired_epochs(number)) for number in (1, 2)] == [True, False]
-
-
-def test_node_without_a_pair_key_uses_only_common_keys():
-    a, b = node("a", pair_key=None), node("b", pair_key=None)
-    assert not b.open(a.seal(SCOPE, b"", TO_B)).paired
-    assert refusal(b.open, node("c").seal(SCOPE, b"", TO_B)) is Refusal.UNVOUCHED
 
 
 @pytest.mark.parametrize("key", [b"", bytes(32)])
@@ -98,7 +58,7 @@ def test_peer_without_a_valid_pair_key_gets_no_message(key):
 def test_replaced_pair_key_opens_nothing_more():
     a, b = node("a"), node("b")
     b.open(a.seal(SCOPE, b"", TO_B))
-    b.add_member("a", 1)
+    b.add_member("a", 1, b"")
     a.open(b.seal(SCOPE, b"", TO_A))
     b.set_peer_key("a", pair_key("rebooted").public)
     assert refusal(b.open, a.seal(SCOPE, b"", TO_B)) is Refusal.FORGED
@@ -110,61 +70,63 @@ def test_only_a_replaced_pair_key_invalidates_ciphers():
     assert [keys.set_peer_key("b", each) for each in (b"1", b"1", b"", b"2")] == [False, False, False, True]
 
 
-@pytest.mark.parametrize(("make", "counters"), [(node, [1, 1, 2, 2]), (unpaired, [2, 3, 5, 6])])
-def test_receivers_share_a_counter_only_if_their_keys_differ(make, counters):
-    a = make("a")
+def test_receivers_share_a_counter_because_their_keys_differ():
+    a = node("a")
     sent = [each for _ in range(2) for each in a.seal_for_all(SCOPE, b"body", [TO_B, TO_C]).values()]
-    assert [int.from_bytes(each[20:28]) for each in sent] == counters
-    assert {make(name).open(each).body for name, each in zip("bcbc", sent, strict=True)} == {b"body"}
+    assert [int.from_bytes(each[20:28]) for each in sent] == [1, 1, 2, 2]
+    assert len({each[28:] for each in sent}) == 4
+    assert {node(name).open(each).body for name, each in zip("bcbc", sent, strict=True)} == {b"body"}
 
 
 def test_receiver_without_a_key_does_not_stop_a_message_to_the_others():
     assert list(node("a", knows="c").seal_for_all(SCOPE, b"", [TO_B, TO_C])) == [TO_C]
 
 
-@pytest.mark.parametrize("common", [(), ("b",)])
-def test_request_introduces_its_sender_for_the_reply(common):
-    epochs = paired_epochs(1, unpaired=common)
-    a, b = node("a", "" if common else "b", epochs), node("b", "", epochs)
+def test_request_introduces_its_sender_for_the_reply():
+    a, b = node("a", "b"), node("b", "")
     to = b.open_request(request(a), CHALLENGE).to
     replies = [b.seal_reply(SCOPE, b"", to, CHALLENGE) for _ in range(2)]
-    assert a.open_reply(replies[0], "b", CHALLENGE).paired == (not common)
+    assert a.open_reply(replies[0], "b", CHALLENGE).sender == "b"
     assert [int.from_bytes(each[20:28]) for each in replies] == [1, 2]
 
 
 def test_request_may_name_a_sender_of_64_characters():
-    sender = Sealer("a" * 64, 1, pair_key=None, derive=gossip_cipher, vouched=reject_voucher)
-    sender.set_epochs(scope_epochs(SCOPE, 1))
-    assert unpaired("b").open_request(request(sender), CHALLENGE).sender == "a" * 64
+    sender = node("a" * 64)
+    assert node("b").open_request(request(sender), CHALLENGE).sender == "a" * 64
 
 
-def test_paired_sync_needs_a_voucher_and_a_way_to_verify_it():
-    b = Sealer("b", 1, pair_key=pair_key("b"), derive=gossip_cipher, vouched=reject_voucher)
-    b.set_epochs(paired_epochs(1))
-    b.add_member("a", 1, pair_key("a").public)
+def test_sync_needs_a_voucher_and_a_way_to_verify_it():
+    b = node("b", vouched=Verifier().vouched)
+    b.voucher = b""
     assert refusal(b.seal_request, SCOPE, b"", "a", CHALLENGE) is Refusal.UNVOUCHED
-    for sender in (node("a"), unpaired("a")):
-        assert refusal(b.open_request, request(sender), CHALLENGE) is Refusal.UNVOUCHED
+    assert refusal(b.open_request, request(node("a")), CHALLENGE) is Refusal.UNVOUCHED
+
+
+def test_reply_needs_the_senders_pair_key():
+    reply = node("b").seal_reply(SCOPE, b"", TO_A, CHALLENGE)
+    assert refusal(node("a", knows="").open_reply, reply, "b", CHALLENGE) is Refusal.UNVOUCHED
 
 
 def test_malformed_and_reflected_messages_are_refused_before_decryption():
-    a, b = unpaired("a"), unpaired("b")
+    a, b = node("a"), node("b")
     good, reply = request(a), a.seal_reply(SCOPE, b"", TO_B, CHALLENGE)
-    for start in (b"\1c\x12", b"\1!\x12", b"\1a\x13", b"\1a\x32"):  # the sender's id, then form and kind
+    for start in (b"\1c\x22", b"\1!\x22", b"\1a\x23", b"\1a\x12"):  # the sender's id, then the kind
         assert refusal(b.open_request, start + good[3:], CHALLENGE) is Refusal.MALFORMED
-    for short in (b"", good[:-1]):
+    for short in (b"", good[: 1 + seal.OVERHEAD_BYTES]):
         assert refusal(b.open_request, short, CHALLENGE) is Refusal.MALFORMED
     assert refusal(b.open_reply, reply[:-1], "a", CHALLENGE) is refusal(b.open, reply) is Refusal.MALFORMED
     assert refusal(b.open_request, request(b), CHALLENGE) is Refusal.REFLECTED
 
 
-def test_syncs_have_the_wire_format_of_earlier_releases():
-    a, cipher = unpaired("a"), pairing.gossip_cipher(scope_epochs(SCOPE, 1).current.secret, "a")
-    for message, to in ((request(a)[2:], TO_B[:8]), (a.seal_reply(SCOPE, b"", TO_B, CHALLENGE), TO_B)):
-        assert (
-            cipher.decrypt(message[16:28], message[28:], message[:28] + to + bytes(seal.CHALLENGE_BYTES))
-            == b""
-        )
+def test_syncs_have_the_documented_wire_format():
+    a, cipher = node("a"), node("b").pairing.inbound(scope_epochs(SCOPE, 1).current.secret, "a")
+    for message, kind, shown, to in (
+        (request(a)[2:], 0x22, voucher("a"), TO_B[:8]),
+        (a.seal_reply(SCOPE, b"", TO_B, CHALLENGE), 0x23, b"", TO_B),
+    ):
+        assert (message[0], message[28:-16]) == (kind, shown)
+        associated = message[:-16] + to + bytes(seal.CHALLENGE_BYTES)
+        assert cipher.decrypt(message[16:28], message[-16:], associated) == b""
 
 
 def test_key_reuse_is_remembered_until_the_node_takes_a_new_boot_id():
@@ -180,7 +142,8 @@ def test_key_reuse_is_remembered_until_the_node_takes_a_new_boot_id():
 
 def test_ciphers_are_derived_once_until_their_cache_is_full(monkeypatch):
     monkeypatch.setattr(seal, "MAX_CHANNELS", 2)
-    a = unpaired("a", derive=(derive := Mock(wraps=pairing.gossip_cipher)))
+    monkeypatch.setattr(pairing, "gossip_pair_key", derive := Mock(wraps=pairing.gossip_pair_key))
+    a = node("a")
     for _ in range(2):
         a.seal_for_all(SCOPE, b"", [TO_B])
         request(a)
@@ -192,7 +155,7 @@ def test_ciphers_are_derived_once_until_their_cache_is_full(monkeypatch):
 def test_oldest_pair_key_is_dropped_only_for_a_new_peer(monkeypatch):
     monkeypatch.setattr(pairing, "_MAX_NAMES", 2)
     message = node("a").seal(SCOPE, b"", TO_B)
-    assert node("b", knows="acc").open(message).paired
+    assert node("b", knows="acc").open(message).sender == "a"
     assert refusal(node("b", knows="acd").open, message) is Refusal.UNVOUCHED
 
 

@@ -8,11 +8,8 @@ import pytest
 from swarmnet.core.network import endpoints
 from swarmnet.core.network.gossip import signatures
 from swarmnet.core.network.gossip.members import Rumor, State
-from swarmnet.core.network.gossip.pairing import gossip_cipher
 from swarmnet.core.network.gossip.seal import Sealer
 from swarmnet.core.network.gossip.signatures import Statements, Verifier
-from swarmnet.core.network.keys.derivation import Derivation, EpochSecret
-from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
@@ -30,13 +27,9 @@ def verifier():
     return made
 
 
-def member(name, *known, has_key=True, has_voucher=True, derivation=Derivation.PAIRS):
-    key, checks = KEYS[name] if has_key else None, verifier()
-    sealer = Sealer(name, 1, pair_key=key, vouched=checks.vouched, derive=gossip_cipher)
-    sealer.set_epochs(
-        Epochs("gossip", (Epoch(EpochSecret("gossip", 1, MANAGERS, derivation), Role.CURRENT),))
-    )
-    made = Statements(key, sealer, checks)
+def member(name, *known, has_voucher=True):
+    checks = verifier()
+    made = Statements(KEYS[name], Sealer(name, 1, pair_key=KEYS[name], vouched=checks.vouched), checks)
     made.set_voucher(VOUCHERS[name] if has_voucher else b"")
     made.known = {each.node_id: each for each in known}.get
     return made
@@ -69,13 +62,13 @@ def test_new_incarnation_and_leave_need_the_members_signature(known, state, inca
     assert receiver.accepts_rumor(member("c").sign(rumor), "c") != needs_signature
 
 
-@pytest.mark.parametrize("derivation", Derivation)
-def test_delta_that_cannot_be_verified_passes_only_without_pair_keys(derivation):
-    owner, passes = member("a"), derivation is Derivation.EPOCH
-    stranger, peer = member("b", derivation=derivation), member("b", owner.sign(ALIVE), derivation=derivation)
-    assert stranger.is_signed_by_owner("net", "a", owner.sign_delta("net", b"delta"), "c") == passes
-    assert peer.is_signed_by_owner("net", "a", b"delta", "c") == passes
-    assert not peer.is_signed_by_owner("net", "a", owner.sign_delta("other", b"delta"), "c")
+def test_delta_that_cannot_be_verified_is_refused():
+    owner = member("a")
+    stranger, peer, delta = member("b"), member("b", owner.sign(ALIVE)), owner.sign_delta("net", b"delta")
+    assert not stranger.is_signed_by_owner("net", "a", delta, "c")
+    assert not peer.is_signed_by_owner("net", "a", b"delta", "c")
+    assert not peer.is_signed_by_owner("other", "a", delta, "c")
+    assert peer.is_signed_by_owner("net", "a", delta, "c")
 
 
 @pytest.mark.parametrize("kind", ["RUMORS", "DELTAS"])
@@ -95,30 +88,20 @@ def test_sender_of_invalid_signatures_is_refused_until_the_penalties_are_reset(k
     assert accepts("a")
 
 
-@pytest.mark.parametrize("lack", ["has_key", "has_voucher"])
-def test_member_signs_only_with_a_vouched_key(lack):
-    unable = member("a", **{lack: False})
+def test_member_signs_only_with_a_vouched_key():
+    unable = member("a", has_voucher=False)
     assert (unable.sign(ALIVE), unable.sign_delta("net", b"delta")) == (ALIVE, b"delta")
 
 
 def test_member_announces_itself_once_for_each_change_of_its_keys():
     node = member("a")
-    assert [node.take_due(), node.take_due(), node.is_paired] == [True, False, False]
+    assert [node.take_due(), node.take_due()] == [True, False]
     for change, is_due in (
         (lambda: node.set_voucher(b""), False),
         (lambda: node.set_voucher(VOUCHERS["a"]), False),
-        (node.epochs_changed, True),
-        (node.epochs_changed, False),
         (node.repeat, True),
     ):
         change()
-        assert node.take_due() == is_due
-
-
-def test_epoch_causes_no_announcement_without_pair_keys_and_cancels_none():
-    unvouched, unpaired = member("a", has_voucher=False), member("a", derivation=Derivation.EPOCH)
-    for node, is_due in ((unvouched, False), (unpaired, True), (unpaired, False)):
-        node.epochs_changed()
         assert node.take_due() == is_due
 
 

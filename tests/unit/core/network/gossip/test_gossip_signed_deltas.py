@@ -3,7 +3,7 @@
 from ipaddress import ip_address as ip_of
 from random import Random
 
-from tests.sim.cluster import MANAGERS_KEY, NETWORK, pair_key, paired_epochs, scope_epochs
+from tests.sim.cluster import MANAGERS_KEY, NETWORK, pair_key, scope_epochs
 
 from swarmnet.core.network.endpoints import Endpoint, mac_of, public_key, sign
 from swarmnet.core.network.gossip.protocol import Gossip
@@ -64,7 +64,7 @@ class Trio:
         )
         core.set_endpoint_key(public_key(self.key))
         self.vouch(name)
-        core.set_epochs(paired_epochs(1))
+        core.set_epochs(scope_epochs("gossip", 1))
         core.set_epochs(scope_epochs(NETWORK, 1))
         core.set_peers(NETWORK, frozenset(NAMES))
         core.start(self.now)

@@ -31,6 +31,13 @@ def publish(owner: Table, *ips: str) -> Delta:
     return delta
 
 
+def changes(owner: Table, since: int) -> Delta:
+    """Return one delta with the changes of the row "me" after `since`, which overlaps the published ones."""
+    row = owner.row("me")
+    assert row is not None
+    return Delta("me", since, row.known, tuple(each for each in row.entries.values() if each.time > since))
+
+
 def test_publish_returns_a_full_row_first_then_only_changes() -> None:
     mine = table()
     first = publish(mine, "10.0.1.3", "10.0.1.4")
@@ -72,24 +79,7 @@ def test_out_of_order_delta_applies_and_its_gap_is_filled_later() -> None:
     assert (endpoint_ids(other), other.digest) == ({"task-10.0.1.4"}, mine.digest)
 
 
-def test_repair_contains_exactly_the_missing_changes() -> None:
-    mine, other = table(), table("other")
-    other.apply(publish(mine, "10.0.1.3", "10.0.1.4"), 0.0)
-    known = other.known("me")
-    for ips in (["10.0.1.4"], ["10.0.1.4", "10.0.1.5"]):
-        mine.publish(wanted(*ips), 0.0)
-    row = mine.row("me")
-    assert row is not None
-    repair = row.since(known)
-    assert {(e.endpoint_id, e.deleted) for e in repair.entries} == {
-        ("task-10.0.1.3", True),
-        ("task-10.0.1.5", False),
-    }
-    other.apply(repair, 0.0)
-    assert (endpoint_ids(other), other.digest) == (endpoint_ids(mine), mine.digest)
-
-
-def test_peer_behind_the_reaped_tombstones_gets_the_full_row() -> None:
+def test_full_row_updates_a_peer_that_is_behind_the_reaped_tombstones() -> None:
     mine, late = table(), table("late")
     late.apply(publish(mine, "10.0.1.3", "10.0.1.4"), 0.0)
     mine.publish(wanted("10.0.1.4"), 5.0)
@@ -97,9 +87,7 @@ def test_peer_behind_the_reaped_tombstones_gets_the_full_row() -> None:
     assert len(mine) == 2
     mine.reap(before=5.1)
     assert len(mine) == 1
-    row = mine.row("me")
-    assert row is not None
-    repair = row.since(late.known("me"))
+    repair = mine.reissue(6.0)
     assert (repair.since, len(repair.entries)) == (0, 1)
     late.apply(repair, 6.0)
     assert (endpoint_ids(late), late.digest) == (endpoint_ids(mine), mine.digest)
@@ -112,9 +100,7 @@ def test_gap_that_outlives_its_tombstone_needs_a_repair() -> None:
     other.reap(before=1.0)
     other.apply(first, 1.0)
     assert other.digest != mine.digest
-    row = mine.row("me")
-    assert row is not None
-    other.apply(row.since(other.known("me")), 2.0)
+    other.apply(second, 2.0)
     assert (endpoint_ids(other), other.digest) == (set(), mine.digest)
 
 
@@ -130,10 +116,8 @@ def test_full_row_in_pieces_converges_in_either_order() -> None:
     mine, other, late = table(), table("other"), table("late")
     late.apply(publish(mine, "10.0.9.1"), 0.0)
     full = publish(mine, *(f"10.0.1.{last}" for last in range(3, 43)))
-    row = mine.row("me")
-    assert row is not None
     mine.reap(before=1.0)
-    pieces = [piece for piece, _ in delta_frames(row.since(0))]
+    pieces = [piece for piece, _ in delta_frames(changes(mine, 0))]
     assert len(pieces) > 2
     for piece in pieces:
         other.apply(piece, 0.0)
@@ -230,9 +214,7 @@ def test_the_order_of_arrival_does_not_matter(history: list[set[str]], shuffle: 
     deltas = []
     for ips in history:
         if (delta := mine.publish(wanted(*sorted(ips)), 0.0)) is not None:
-            row = mine.row("me")
-            assert row is not None
-            deltas += [delta, row.since(shuffle.choice([0, delta.since]))]  # type: ignore[attr-defined]
+            deltas += [delta, changes(mine, shuffle.choice([0, delta.since]))]  # type: ignore[attr-defined]
     shuffle.shuffle(deltas)  # type: ignore[attr-defined]
     for delta in deltas:
         other.apply(delta, 0.0)
@@ -250,9 +232,7 @@ def test_later_piece_of_a_full_row_keeps_tombstones() -> None:
     late.apply(first, 0.0)
     begun, *_ = delta_frames(second)
     late.apply(begun[0], 0.0)
-    row = others.row("me")
-    assert row is not None
-    for piece, _ in delta_frames(row.since(0))[1:]:
+    for piece, _ in delta_frames(changes(others, 0))[1:]:
         late.apply(piece, 0.0)
     assert late.known("me") == second.until
     assert endpoint_ids(late) == endpoint_ids(others)

@@ -3,7 +3,7 @@
 from itertools import pairwise
 from math import inf
 
-from tests.sim.cluster import MANAGERS_KEY, Cluster, pair_key, paired_epochs
+from tests.sim.cluster import MANAGERS_KEY, Cluster, pair_key
 
 from swarmnet.core.network.gossip.limits import MAX_INVALID_RUMORS, SYNC_BATCH_SIZE
 from swarmnet.core.network.gossip.members import Rumor, State
@@ -23,7 +23,7 @@ def member(number: int, managers_key: SecretBytes = MANAGERS_KEY) -> Rumor:
 
 
 def test_all_rumors_of_a_sync_are_applied_in_batches() -> None:
-    cluster = Cluster(1, 2, gossip=paired_epochs(1))
+    cluster = Cluster(1, 2)
     assert cluster.converges(3.0)
     node = cluster.nodes["n001"]
     core, now = node.core, node.clock.read(cluster.now)
@@ -45,7 +45,7 @@ def test_all_rumors_of_a_sync_are_applied_in_batches() -> None:
 
 
 def test_dead_rumors_signed_under_a_retired_key_do_not_penalize_the_sender() -> None:
-    cluster = Cluster(1, 2, gossip=paired_epochs(1))
+    cluster = Cluster(1, 2)
     assert cluster.converges(3.0)
     incoming, now = cluster.nodes["n001"].core._incoming_rumors, cluster.now
     former = SecretBytes(b"former".ljust(32))

@@ -6,10 +6,9 @@ from hypothesis import strategies as st
 from swarmnet.core.limits import MAX_NETWORKS, MAX_NODES
 from swarmnet.core.network.keys.derivation import (
     GOSSIP_SCOPE,
-    Derivation,
     EpochSecret,
     esp_key,
-    gossip_key,
+    gossip_pair_key,
     spi,
     split_spi,
 )
@@ -50,17 +49,11 @@ def test_pair_key_material_appends_pair_secret_to_epoch_secret() -> None:
     assert made == _hkdf(SECRET.reveal() + shared.reveal(), info, 36)
 
 
-def test_pair_secret_is_used_only_in_pairs_epochs_and_not_for_unpaired_nodes() -> None:
-    made = EpochSecret("net", 1, SECRET, Derivation.PAIRS, frozenset({"late"}))
-    assert made.pairs("a", "b")
-    assert not made.pairs("a", "late")
-    assert not made.pairs("late", "b")
-    assert not epoch().pairs("a", "b")
-
-
-def test_the_gossip_key_is_hkdf_over_label_epoch_scope_and_sender() -> None:
-    info = b"swarmnet/1 gossip" + (7).to_bytes(8, "big") + b"\x00\x03net" + b"\x00\x01a"
-    assert gossip_key(epoch(7), "a").reveal() == _hkdf(SECRET.reveal(), info, 32)
+def test_the_gossip_key_is_hkdf_over_label_epoch_scope_sender_and_receiver() -> None:
+    info = b"swarmnet/1 gossip pair" + (7).to_bytes(8, "big") + b"\x00\x03net" + b"\x00\x01a\x00\x01b"
+    shared = SecretBytes(bytes(range(32, 64)))
+    made = gossip_pair_key(epoch(7), "a", "b", shared).reveal()
+    assert made == _hkdf(SECRET.reveal() + shared.reveal(), info, 32)
 
 
 def test_no_two_uses_share_a_key() -> None:
@@ -71,7 +64,12 @@ def test_no_two_uses_share_a_key() -> None:
             for s in ("x", "y")
             for a, b in ("ab", "ba", "ac")
         ),
-        *(gossip_key(epoch(n, s), a).reveal() for n in (1, 2) for s in ("x", "y") for a in "abc"),
+        *(
+            gossip_pair_key(epoch(n, s), a, b, SECRET).reveal()
+            for n in (1, 2)
+            for s in "xy"
+            for a, b in ("ab", "ba", "ac")
+        ),
         esp_key(epoch(), "ab", "c").reveal(),
         esp_key(epoch(), "a", "bc").reveal(),
     ]

@@ -1,4 +1,4 @@
-"""The managers' assignments contain everything needed for paired gossip from the first epoch on."""
+"""The managers' assignments contain everything needed for gossip from the first epoch on."""
 
 from random import Random
 
@@ -8,7 +8,6 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.endpoints import public_key
 from swarmnet.core.network.gossip.members import State as Membership
-from swarmnet.core.network.gossip.pairing import PAIRED
 from swarmnet.core.network.gossip.protocol import Gossip
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.schema import new_state
@@ -73,14 +72,12 @@ def test_workers_form_a_cluster_from_their_assignments() -> None:
     nodes = {each.meta.id: each for each in state.all(types.Node)}
     assigned = {name: message_of(assignments.of(nodes[f"node-{name}"])).assignment for name in KEYS}
     cores = {address(name): worker(name, assignment) for name, assignment in assigned.items()}
-    forms = set()
     for step in range(40):
         now = step / 10
         for core in cores.values():
             core.tick(now)
             out = core.take()
             for to, datagram in out.datagrams:
-                forms.add(datagram[0] >> 4)
                 cores[to].receive(datagram, now)
             for sync in out.syncs:
                 request = core.sync_begun(sync.ticket, bytes(16))
@@ -91,4 +88,10 @@ def test_workers_form_a_cluster_from_their_assignments() -> None:
     for core in cores.values():
         assert [each.state for each in core.members()] == [Membership.ALIVE] * 3
         assert not [name for name in core.counters() if name == "dropped_unvouched"]
-    assert forms == {PAIRED}
+
+
+def test_gossip_epochs_say_that_they_use_pair_keys() -> None:
+    """A 0.8.0 worker would otherwise send under a key that all members share, which this release refuses."""
+    state = swarm()
+    (keys,) = message_of(Assignments(state, ()).of(state.get(types.Node, "node-w1"))).assignment.keys
+    assert [each.derivation for each in keys.epochs] == [types.KEY_DERIVATION_PAIRS]

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from tests.sim.cluster import MANAGERS_KEY, NETWORK, scope_epochs, signed
+from tests.sim.cluster import MANAGERS_KEY, NETWORK, pair_key, scope_epochs, set_keys, signed
 from tests.support.timeouts import TIMEOUT_S
 from tests.support.waiting import until_notified
 
@@ -53,7 +53,9 @@ class Trio:
         self.addresses = {name: free_address() for name in "abc"}
         self.changes = {name: Changes() for name in "abc"}
         self.nodes = {
-            name: Gossip(name, address, address, self.changes[name], b"1.2." + name.encode(), pair_key=None)
+            name: Gossip(
+                name, address, address, self.changes[name], b"1.2." + name.encode(), pair_key=pair_key(name)
+            )
             for name, address in self.addresses.items()
         }
 
@@ -61,6 +63,7 @@ class Trio:
         for name, node in self.nodes.items():
             await node.start()
             node.set_endpoint_key(public_key(MANAGERS_KEY))
+            set_keys(node._core, name, "abc")
             node.set_epochs(scope_epochs(GOSSIP_SCOPE, 1))
             node.set_epochs(scope_epochs(NETWORK, 1))
             node.join(list(self.addresses.items()))
@@ -111,7 +114,7 @@ async def test_health_reports_each_members_version(trio: Trio, tmp_path: Path) -
 
 
 async def test_installed_reports_the_held_epochs() -> None:
-    node = Gossip("a", "127.0.0.1:0", "127.0.0.1:7946", lambda _: None, pair_key=None, meta=b"")
+    node = Gossip("a", "127.0.0.1:0", "127.0.0.1:7946", lambda _: None, pair_key=pair_key("a"), meta=b"")
     node.set_epochs(scope_epochs(NETWORK, 4, 5, current=4))
     assert node.installed(NETWORK) == ((4, 5), 4)
     node.forget(NETWORK)
@@ -201,7 +204,9 @@ async def test_accept_backs_off_without_file_descriptors(trio: Trio, monkeypatch
 
 
 async def test_address_in_use_error_names_the_address_and_flag(trio: Trio) -> None:
-    other = Gossip("d", trio.addresses["a"], trio.addresses["a"], lambda _: None, pair_key=None, meta=b"")
+    other = Gossip(
+        "d", trio.addresses["a"], trio.addresses["a"], lambda _: None, pair_key=pair_key("a"), meta=b""
+    )
     with pytest.raises(FailedPrecondition, match=trio.addresses["a"]) as refused:
         await other.start()
     assert "--gossip-addr" in refused.value.hint

@@ -16,10 +16,10 @@ from swarmnet.worker.network.keys.scopes import parse_scopes
 KEYS = {name: PairKey(SecretBytes(name.encode().ljust(32))) for name in ("w1", "w2", "w3")}
 
 
-def assignment(derivation: int, *unpaired: str) -> dispatcher.Assignment:
+def assignment(derivation: int) -> dispatcher.Assignment:
     """Return an assignment for w1, whose peers are w2, w3 and w4. w4 has no pair key."""
     key = dispatcher.EpochKey(
-        number=1, role=types.EPOCH_ROLE_CURRENT, secret=bytes(32), derivation=derivation, unpaired=unpaired
+        number=1, role=types.EPOCH_ROLE_CURRENT, secret=bytes(32), derivation=derivation
     )
     peers = [
         dispatcher.NetworkPeer(
@@ -73,8 +73,6 @@ def with_pair_secret(assigned: dispatcher.Assignment) -> set[str]:
 
 def test_pair_secret_needs_support_from_the_epoch_and_both_nodes() -> None:
     assert with_pair_secret(assignment(types.KEY_DERIVATION_PAIRS)) == {"w2", "w3"}
-    assert with_pair_secret(assignment(types.KEY_DERIVATION_PAIRS, "w3")) == {"w2"}
-    assert with_pair_secret(assignment(types.KEY_DERIVATION_PAIRS, "w1")) == set()
     assert with_pair_secret(assignment(types.KEY_DERIVATION_EPOCH)) == set()
 
 

@@ -32,9 +32,8 @@ def parse_scopes(scopes: Iterable[dispatcher.ScopeKeys]) -> tuple[dict[str, Epoc
 
 
 def _parse_epoch(scope: str, key: dispatcher.EpochKey) -> Epoch:
-    secret, derivation = SecretBytes(key.secret), Derivation(key.derivation)
-    epoch_secret = EpochSecret(scope, key.number, secret, derivation, frozenset(key.unpaired))
-    return Epoch(epoch_secret, _ROLES[key.role], decode(key.pair_keys))
+    secret = EpochSecret(scope, key.number, SecretBytes(key.secret), Derivation(key.derivation))
+    return Epoch(secret, _ROLES[key.role], decode(key.pair_keys))
 
 
 def key_report(
