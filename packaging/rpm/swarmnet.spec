@@ -13,7 +13,7 @@ Summary: Encrypted overlay network for a fleet of Linux hosts
 License: %{swarmnet_licence}
 AutoReqProv: no
 Requires: glibc >= 2.28, libstdc++, iproute, iproute-tc, nftables, util-linux, kmod, libseccomp, ca-certificates
-Requires(preun,postun): coreutils, findutils, grep
+Requires(pre,preun,postun): coreutils, findutils, grep
 # RHEL's family has tini-static only in EPEL, and the package must install without that repository.
 Recommends: iputils, tini-static, zstd
 
@@ -27,6 +27,10 @@ with systemctl.
 
 %install
 cp -al "%{tree}/." "%{buildroot}"
+
+%pre
+%include %{maintainer}
+[ "$1" = 1 ] || check_upgrade
 
 %posttrans
 %include %{maintainer}

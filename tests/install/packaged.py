@@ -46,7 +46,7 @@ def check_encrypted_service():
 
 
 def check_init():
-    assert run("tini-static", "--version").startswith("tini version")  # its path in 0.6.0 and 0.7.0
+    assert run("tini-static", "--version").startswith("tini version")
     swarmnet("exec web.1 cmp /usr/bin/tini-static /proc/1/exe")
 
 

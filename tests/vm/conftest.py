@@ -16,28 +16,22 @@ from tests.vm.wire import Wire
 ROOT = Path(__file__).parents[2]
 OUT = ROOT / "out/vm" / (os.environ.get("RELEASE") or "bookworm")
 IMAGE, RUN = OUT / "image", OUT / "run"
-EARLIER_PYTHONS = ("python3.11", "python3.13")
-"""The VMs' own Python, on which releases up to 0.5.0 run, and that of 0.6.0 and 0.7.0."""
 
 
-def repack(package: Path, folder: Path, *, version_suffix: str = "", slim: bool) -> None:
-    """Copy a package into a new folder. `slim` omits the libraries for Pythons that never run in the VMs."""
+def repack(package: Path, folder: Path, *, version_suffix: str = "") -> None:
+    """Copy a package into a new folder."""
     folder.mkdir(parents=True)
     copy, tree = folder / "swarmnet_test.deb", folder / "tree"
-    if not (slim or version_suffix):
+    if not version_suffix:
         shutil.copy(package, copy)
         return
     subprocess.run(["dpkg-deb", "-R", package, tree], check=True)
     subprocess.run(["sed", "-i", f"/^Version:/s/$/{version_suffix}/", tree / "DEBIAN/control"], check=True)
-    for each in tree.glob("opt/swarmnet/lib/python3.*"):
-        is_bundled = (each / "os.py").exists()
-        if slim and each.name not in EARLIER_PYTHONS and not is_bundled:
-            shutil.rmtree(each)
     subprocess.run(["dpkg-deb", "-Zzstd", "-z3", "-b", tree, copy], check=True)
     shutil.rmtree(tree)
 
 
-def prepare_packages(folder: Path, *, slim: bool) -> None:
+def prepare_packages(folder: Path) -> None:
     """Put the package to install in dist/, and the one to upgrade to in next/.
 
     These are FROM_DEB and this checkout's package, or else this checkout's and a copy with a later version.
@@ -45,8 +39,8 @@ def prepare_packages(folder: Path, *, slim: bool) -> None:
     """
     (built,) = [Path(deb)] if (deb := os.environ.get("DEB")) else ROOT.glob("dist/swarmnet_*_amd64.deb")
     previous = os.environ.get("FROM_DEB")
-    repack(Path(previous or built), folder / "dist", slim=slim)
-    repack(built, folder / "next", version_suffix="" if previous else "+1", slim=slim)
+    repack(Path(previous or built), folder / "dist")
+    repack(built, folder / "next", version_suffix="" if previous else "+1")
 
 
 def prepare_registry(folder: Path) -> None:
@@ -72,7 +66,7 @@ def installed(request: pytest.FixtureRequest) -> Iterator[Swarm]:
     shutil.rmtree(RUN / "packages", ignore_errors=True)
     folder.mkdir(parents=True)
     accelerator = choose_accelerator(IMAGE)
-    prepare_packages(RUN / "packages", slim=accelerator != KVM)
+    prepare_packages(RUN / "packages")
     prepare_registry(RUN / "packages/registry")
     print("\nqemu uses", "KVM" if accelerator == KVM else "software emulation")
     with ExitStack() as stack:

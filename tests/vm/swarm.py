@@ -1,6 +1,5 @@
 """A swarm on two VMs, set up by the README's commands: a manager and a worker on vm1, a worker on vm2."""
 
-import os
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -81,20 +80,14 @@ class Swarm:
     def form(self) -> None:
         """Follow the README's "Quick start" until both hosts have joined."""
         init, join, *_ = readme_commands("Quick start")
-        if is_released := bool(os.environ.get("FROM_DEB")):  # releases up to 0.3.0 lack the option
-            init = init.replace(" --with-worker", "")
         join = join.replace("SWMTKN-1-…", re.search(r"SWMTKN-\S+", self.vm1.run(init))[0])
         # The manual's advice for slow hosts. The tests also freeze workers for longer than the default 15 s.
         self.vm1.run("swarmnet swarm update --dispatcher-heartbeat 30s")
         self.vm2.run(join)
-        if is_released:
-            self.vm1.run(f"{join} --worker")
 
     def run_quick_start(self) -> None:
         """Follow the rest of the README's "Quick start"."""
         _, _, *others = readme_commands("Quick start")
-        if os.environ.get("FROM_DEB"):  # 0.1.0 and 0.2.0 cannot pull
-            others = [each.replace(" nginx", " host python3 -m http.server 80") for each in others]
         for command in others:
             self.vm1.run(command)
 

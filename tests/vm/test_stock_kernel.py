@@ -341,7 +341,7 @@ def wait_for_offload_finding(vm: Machine, state: str, text: str) -> None:
 
 @pytest.mark.parametrize("is_loaded", [False, True], ids=["no module", "module loaded"])
 def test_duplicated_traffic_repeats_no_nonce_by_default(swarm: Swarm, is_loaded: bool) -> None:
-    """Follows a boot, which unloads the module that FROM_DEB may have loaded."""
+    """Follows a boot, so that the module is not loaded."""
     first, second = swarm.probes()
     swarm.on_both(lambda vm: vm.run("test ! -e /sys/module/esp4_offload"))
     if is_loaded:

@@ -1,4 +1,4 @@
-"""The packages' dependencies, and the checks of their build."""
+"""The packages' dependencies, and the checks of their build and of an upgrade."""
 
 import os
 import re
@@ -8,6 +8,11 @@ import sys
 from pathlib import Path
 
 import pytest
+
+from swarmnet.api.v1 import local_pb2, types_pb2
+from swarmnet.cli.commands.info import _document
+from swarmnet.cli.output.template import parse
+from swarmnet.core.compat.version import CURRENT, format_version
 
 PACKAGING = Path(__file__).parents[3] / "packaging"
 
@@ -49,3 +54,44 @@ def test_build_refuses_a_name_that_its_python_lacks(tmp_path):
     result = run_check("check_python.py", tmp_path)
     assert result.returncode == 1
     assert re.findall(r"a\.py:(.*)", result.stderr) == ["2: socket.AF_NEW", "3: os.new"]
+
+
+PREVIOUS, TOO_OLD = CURRENT - 1, CURRENT - 2
+MANAGER = {"role": types_pb2.ROLE_MANAGER, "state": "active"}
+WORKER = {"role": types_pb2.ROLE_WORKER, "state": "active"}
+
+
+@pytest.mark.parametrize(
+    ("running", "release", "info", "reason"),
+    [
+        ("", TOO_OLD, {}, ""),
+        ("manager", TOO_OLD, {}, f"swarmnet-manager {format_version(TOO_OLD)}.0 is running"),
+        ("worker", TOO_OLD, {}, f"swarmnet-worker {format_version(TOO_OLD)}.0 is running"),
+        ("manager", PREVIOUS, MANAGER | {"cluster_version": TOO_OLD}, "the cluster version is"),
+        (
+            "worker",
+            PREVIOUS,
+            WORKER | {"cluster_version": TOO_OLD, "manager_id": "m"},
+            "the cluster version is",
+        ),
+        ("manager", PREVIOUS, MANAGER | {"cluster_version": PREVIOUS}, ""),
+        ("manager", PREVIOUS, MANAGER | {"state": "locked"}, ""),
+        ("worker", PREVIOUS, WORKER | {"cluster_version": PREVIOUS, "manager_id": "m"}, ""),
+        ("worker", PREVIOUS, WORKER | {"cluster_version": TOO_OLD}, ""),  # cut off, so this may be outdated
+        ("worker", PREVIOUS, WORKER | {"cluster_store": "etcd://192.0.2.1"}, ""),
+        ("manager", CURRENT + 1, MANAGER | {"cluster_version": CURRENT + 1}, ""),
+    ],
+)
+def test_upgrade_is_refused_only_if_running_nodes_are_too_old(running, release, info, reason):
+    script = (PACKAGING / "maintainer.sh").read_text()
+    (template,) = re.findall(r"daemon_info \$daemon '(.*)'", script)
+    answer = parse(template).render(_document(local_pb2.LocalInfo(**info)))
+    script += f"""
+        has_systemd() {{ true; }}
+        is_running() {{ [ "$1" = swarmnet-{running} ]; }}
+        run_swarmnet() {{ [ "$1" = info ] && echo {answer} || echo swarmnet {format_version(release)}.0; }}
+        check_upgrade
+    """
+    result = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
+    assert result.returncode == bool(reason)
+    assert f"cannot upgrade: {reason}" in result.stderr if reason else not result.stderr
