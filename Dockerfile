@@ -27,7 +27,7 @@ RUN CC=gcc LDSHARED="gcc -shared" UV_PROJECT_ENVIRONMENT=/opt/swarmnet \
 
 FROM debian:12-slim
 RUN apt-get update \
- && apt-get install -y --no-install-recommends python3 iproute2 nftables iptables iputils-ping kmod libseccomp2 tini ca-certificates zstd \
+ && apt-get install -y --no-install-recommends python3 iproute2 nftables iptables iputils-ping kmod libseccomp2 tini ca-certificates \
  && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/python /opt/python
 COPY --from=build /opt/swarmnet /opt/swarmnet

@@ -12,6 +12,7 @@ import struct
 import subprocess
 import tempfile
 from collections import defaultdict
+from compression import zstd
 from pathlib import Path
 from typing import Final
 
@@ -61,9 +62,7 @@ def _unpack_kernel(folder: Path) -> None:
     at, size = struct.unpack_from("<II", image, 0x248)  # the kernel's Documentation/arch/x86/boot.rst
     packed = image[512 * (image[0x1F1] + 1) + at :][: size - 4]
     is_xz = packed[0] == 0xFD
-    elf = bytearray(
-        lzma.decompress(packed) if is_xz else subprocess.check_output(["zstd", "-dc"], input=packed)
-    )
+    elf = bytearray(lzma.decompress(packed) if is_xz else zstd.decompress(packed))
     vmlinux.write_bytes(elf)
     headers, code = (
         subprocess.check_output(["objdump", e, vmlinux], text=True) for e in ("-h", "-dj.init.text")

@@ -15,7 +15,7 @@ AutoReqProv: no
 Requires: glibc >= 2.28, libstdc++, iproute, iproute-tc, nftables, util-linux, kmod, libseccomp, ca-certificates
 Requires(pre,preun,postun): coreutils, findutils, grep
 # RHEL's family has tini-static only in EPEL, and the package must install without that repository.
-Recommends: iputils, tini-static, zstd
+Recommends: iputils, tini-static
 
 %description
 Multi-host networks and services with the commands of Docker swarm mode.

@@ -7,6 +7,7 @@ import shutil
 import stat
 import subprocess
 from collections.abc import Mapping, Sequence
+from compression import zstd
 from pathlib import Path
 
 
@@ -30,7 +31,7 @@ def _decompress(module: Path) -> bytes:
         case ".gz":
             return gzip.decompress(module.read_bytes())
         case ".zst":
-            return subprocess.run(["zstd", "-dc", module], stdout=subprocess.PIPE, check=True).stdout
+            return zstd.decompress(module.read_bytes())
     return module.read_bytes()
 
 

@@ -73,7 +73,7 @@ def is_supported() -> bool:
 
 def missing() -> list[str]:
     """Return the programs that must still be installed."""
-    lacking = ["qemu"] * (not _program()) + programs.missing(["busybox", "modprobe", "nft", "tar", "zstd"])
+    lacking = ["qemu"] * (not _program()) + programs.missing(["busybox", "modprobe", "nft", "tar"])
     if _file_system() == "virtiofs" and not _which("virtiofsd"):
         lacking += ["virtiofsd", "dnf-plugins-core"]  # the second has `dnf download`
     return lacking

@@ -41,7 +41,7 @@ def install(tmp_path, monkeypatch):
     monkeypatch.setattr(uml, "_RELEASES", tmp_path / "uml")
     monkeypatch.setattr(uml, "_may_trace", lambda: True)
     list_modules(tmp_path / "uml/6.1", uml.MODULES)
-    for name in (*programs.PACKAGES, "busybox", "cc", "iptables", "modprobe", "nft", "tar", "zstd"):
+    for name in (*programs.PACKAGES, "busybox", "cc", "iptables", "modprobe", "nft", "tar"):
         install(name, "exit 1")
     return install
 

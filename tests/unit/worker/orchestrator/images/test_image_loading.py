@@ -6,9 +6,9 @@ import hashlib
 import io
 import json
 import secrets
-import subprocess
 import tarfile
 from collections.abc import AsyncIterator, Callable, Iterator
+from compression import zstd
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -95,11 +95,7 @@ def oci_archive(tmp_path: Path, **annotations: str) -> bytes:
     return buffer.getvalue()
 
 
-def zstd(raw: bytes) -> bytes:
-    return subprocess.run(["zstd", "-qc"], input=raw, capture_output=True, check=True).stdout
-
-
-@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd])
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd.compress])
 async def test_docker_archive_is_loaded_under_its_tags(
     service: ImageService, store: ImageStore, compress: Callable[[bytes], bytes]
 ) -> None:
@@ -137,7 +133,7 @@ async def test_oci_archive_is_named_by_option_annotation_or_origin(
 
 
 async def test_truncated_zstd_archive_is_refused(service: ImageService) -> None:
-    loaded = await load(service, zstd(docker_archive("a"))[:-300])
+    loaded = await load(service, zstd.compress(docker_archive("a"))[:-300])
     assert "zstd data is corrupt or truncated" in loaded.error
 
 
@@ -191,7 +187,7 @@ def archive_of(form: str, layers: list[bytes], diff_ids: list[str]) -> bytes:
     return packed(entries)
 
 
-@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd])
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd.compress])
 @pytest.mark.parametrize("form", ["docker", "oci", "docker and oci"])
 async def test_layer_that_differs_from_its_diff_id_changes_nothing(
     service: ImageService, store: ImageStore, form: str, compress: Callable[[bytes], bytes]

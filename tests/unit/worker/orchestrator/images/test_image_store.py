@@ -4,8 +4,8 @@ import json
 import secrets
 import signal
 import stat
-import subprocess
 from collections.abc import Callable, Iterator
+from compression import zstd
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -234,13 +234,9 @@ async def test_corrupt_image_is_refused(
     assert list((tmp_path / "unpacked").glob(".*")) == []
 
 
-def _zstd(raw: bytes) -> bytes:
-    return subprocess.run(["zstd", "-qc"], input=raw, capture_output=True, check=True).stdout
-
-
 async def test_layers_with_zstd_are_unpacked(store: ImageStore, layout: Layout) -> None:
     kind = {"mediaType": "application/vnd.oci.image.layer.v1.tar+zstd"}
-    layout.finish(layout.blob(_zstd(packed([file("a")]))) | kind)
+    layout.finish(layout.blob(zstd.compress(packed([file("a")]))) | kind)
     assert ((await store.prepare("web", TASK)).root / "a").read_bytes() == b"x"
 
 
