@@ -143,12 +143,20 @@ class LazyGroup(CommandGroup):
         assert isinstance(command, click.Command)
         return command
 
-    def suggest(self, ctx: click.Context, typed: str) -> list[str]:
-        if typed not in _VERBS:
-            return super().suggest(ctx, typed)
-        nouns = {name: self.get_command(ctx, name) for name in _COMMANDS if name not in _UNAVAILABLE}
-        groups = {name: noun for name, noun in nouns.items() if isinstance(noun, click.Group)}
-        return [f"{name} {typed}" for name, group in groups.items() if typed in group.list_commands(ctx)]
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Suggest commands from the table, and for a verb the groups that have it."""
+        try:
+            return super().resolve_command(ctx, args)
+        except click.NoSuchCommand:
+            error = click.NoSuchCommand(typed := args[0], possibilities=_COMMANDS, ctx=ctx)
+        if typed in _VERBS:
+            nouns = {name: self.get_command(ctx, name) for name in _COMMANDS if name not in _UNAVAILABLE}
+            groups = {name: noun for name, noun in nouns.items() if isinstance(noun, click.Group)}
+            found = [f"'{name} {typed}'" for name, each in groups.items() if typed in each.list_commands(ctx)]
+            raise click.UsageError(f"{error.message} Did you mean {' or '.join(found)}?", ctx)
+        raise error
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names from the table, because click's implementation would import them all."""
@@ -236,7 +244,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print_error(
             InvalidArgument(
                 "an argument or environment variable is not valid UTF-8",
-                hint="Configure the terminal or script to use UTF-8.",
+                hint="Configure the terminal or script to use UTF-8, and do not set PYTHONUTF8=0.",
             )
         )
     except Exception as error:

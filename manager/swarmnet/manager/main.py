@@ -25,7 +25,6 @@ from swarmnet.host.daemon.systemd import notify
 from swarmnet.host.daemon.tracing import TRACING
 from swarmnet.host.daemon.watchdog import WATCHDOG
 from swarmnet.host.node import address_choice
-from swarmnet.host.runtime.encoding import ensure_utf8_mode
 from swarmnet.host.runtime.memory import disable_core_dumps, keep_heap_small
 from swarmnet.host.runtime.switch_interval import set_switch_interval
 from swarmnet.host.system import own_address
@@ -159,7 +158,6 @@ async def _serve(settings: Settings) -> None:
 
 
 def main() -> None:
-    ensure_utf8_mode()
     disable_core_dumps()
     keep_heap_small()
     set_switch_interval()

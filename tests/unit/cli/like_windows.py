@@ -34,7 +34,6 @@ def _imitate():
     ):
         for name in names.split():
             delattr(module, name)
-    sys.stdout.reconfigure(encoding="cp1252")
     sys.platform = "win32"
 
 

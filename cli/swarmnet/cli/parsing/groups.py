@@ -96,18 +96,9 @@ class CommandGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         try:
             return super().resolve_command(ctx, args)
-        except click.UsageError as error:
+        except click.NoSuchCommand as error:
             from swarmnet.cli.parsing.docker_hints import COMMANDS
 
             if hint := COMMANDS.get(f"{_path(ctx)} {args[0]}".strip()):
                 raise InvalidArgument(error.message, hint=hint) from None
-            if not (suggestions := self.suggest(ctx, args[0])):
-                raise
-            suggest = " or ".join(map(repr, suggestions))
-            raise click.UsageError(f"{error.message} Did you mean {suggest}?", ctx) from None
-
-    def suggest(self, ctx: click.Context, typed: str) -> list[str]:
-        """Return the commands to suggest for an unknown command name."""
-        from difflib import get_close_matches
-
-        return get_close_matches(typed, self.list_commands(ctx), n=1)
+            raise

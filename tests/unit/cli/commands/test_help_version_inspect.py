@@ -34,7 +34,7 @@ def test_help_matches_the_help_option(host: Host, path: str) -> None:
 
 @pytest.mark.parametrize(
     ("path", "why"),
-    [("servcie", "Did you mean 'service'?"), ("service crate", "'create'?"), ("ps x", "ps has no commands")],
+    [("servcie", "'service'?"), ("service crate", "mean one of: 'create'"), ("ps x", "ps has no commands")],
 )
 def test_help_of_an_unknown_command_fails(host: Host, path: str, why: str) -> None:
     result = host.swarmnet("help", *path.split())

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from swarmnet.cli.commands.swarm.backup import _first_line
 from swarmnet.cli.commands.swarm.key_files import find_key, read_key
 from swarmnet.cli.connection.endpoint import read_pem
 from swarmnet.core.network.kvstore.sealing import parse_keys
-from swarmnet.core.text.saved_text import first_line
 
 KEY = "SWMKEY-1-ab+/cd"
 SAVED: dict[str, Callable[[str], bytes]] = {
@@ -34,6 +34,7 @@ def test_one_of_two_keys_is_not_picked() -> None:
     assert find_key(f"{KEY}\n{KEY}x".encode(), "SWMKEY") == f"{KEY}\n{KEY}x"
 
 
-def test_password_keeps_its_spaces_and_bytes() -> None:
-    assert first_line(b" a\xff \r\nb") == b" a\xff "
-    assert first_line(" a \r\nb".encode("utf-16")) == b" a "
+def test_passphrase_keeps_its_spaces_and_bytes() -> None:
+    assert _first_line(b" a\xff \r\nb") == b" a\xff "
+    assert _first_line(" a \r\nb".encode("utf-16")) == b" a "
+    assert _first_line("\ufeff a \x1a".encode("utf-8-sig")) == b" a "

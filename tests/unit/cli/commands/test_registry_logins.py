@@ -105,8 +105,8 @@ def test_registry_without_a_login_has_no_credentials(file: Path, text: str | Non
 @pytest.mark.parametrize(
     ("content", "fault"),
     [
-        (b'{\n  // horse\n  "auths": {}\n}', "line 2 has a comment"),
-        (b'{\r\n  "auths": {},\r\n\r\n}', "line 2 has a trailing comma"),
+        (b'{\n  // horse\n  "auths": {}\n}', "line 2, column 3 is not valid JSON"),
+        (b'{\r\n  "auths": {},\r\n\r\n}', "line 2, column 14 is not valid JSON (Illegal trailing comma"),
         (b'{\n  "auths": {}\n  "horse": 1\n}', "line 3, column 3 is not valid JSON"),
         (b'{\n  "auths": "horse\xe4"}', "line 2 is not valid UTF-8"),
         (b'["horse"]', "its content must be a JSON object"),

@@ -52,22 +52,10 @@ def parse(text: str) -> Section:
     try:
         return Section.of(json.loads(text) if text.strip() else None, "")
     except json.JSONDecodeError as error:
-        raise ValueError(_syntax_error(error)) from None
+        why = error.msg.removesuffix(" at")
+        raise ValueError(f"line {error.lineno}, column {error.colno} is not valid JSON ({why})") from None
     except RecursionError:
         raise ValueError("its content is nested too deeply") from None
-
-
-def _syntax_error(error: json.JSONDecodeError) -> str:
-    before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :]
-    if rest.startswith(("//", "/*", "#")):
-        return f"line {error.lineno} has a comment, which JSON does not allow"
-    # Python 3.13 stops at a trailing comma, and earlier versions at the bracket after it.
-    if rest.startswith(","):
-        before, rest = error.doc[: error.pos + 1], rest[1:].lstrip()
-    if before.endswith(",") and rest.startswith(("}", "]")):
-        line = before.count("\n") + 1
-        return f"line {line} has a trailing comma, which JSON does not allow"
-    return f"line {error.lineno}, column {error.colno} is not valid JSON ({error.msg.removesuffix(' at')})"
 
 
 def server_of(registry: str) -> str:

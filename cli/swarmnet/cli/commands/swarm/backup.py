@@ -7,9 +7,9 @@ the backup before sending it.
 import os
 import shlex
 import sys
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import BinaryIO, Final
 
 import click
@@ -26,7 +26,7 @@ from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import InvalidArgument, Unavailable
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.hostport import host_of
-from swarmnet.core.text.saved_text import first_line
+from swarmnet.core.text.saved_text import decode
 from swarmnet.host.daemon.manual import page
 from swarmnet.host.system.private_files import create_private
 
@@ -213,18 +213,26 @@ def _open_file(path: str) -> BinaryIO:
 def _passphrases(path: str) -> Iterator[SecretBytes]:
     """Yield the passphrases to try from a file.
 
-    These are its first line, which new backups use; that line with its byte order mark, as 0.2.0 read it;
-    and a recovery key found in the text.
+    These are its first line, which new backups use; that line with its byte order mark, which earlier
+    releases used; and a recovery key found in the text.
     """
     with nullcontext(sys.stdin.buffer) if path == "-" else _open_file(path) as file:
         raw = line = file.readline(_MAX_PASSPHRASE_BYTES)
         if line.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):  # a newline byte may be half of a character
             raw += file.read(MAX_KEY_FILE_BYTES)
-        yield SecretBytes(first_line(raw))
-        yield SecretBytes(line.rstrip(b"\r\n"))  # up to 0.2.0, a byte order mark was part of the passphrase
+        yield SecretBytes(_first_line(raw))
+        yield SecretBytes(line.rstrip(b"\r\n"))
         if not file.isatty():
             raw += file.read(MAX_KEY_FILE_BYTES)
         yield SecretBytes(find_key(raw, "SWMREC").encode())
+
+
+def _first_line(raw: bytes) -> bytes:
+    """Return the passphrase in a file. Stored backups depend on every detail of this."""
+    if raw.startswith((BOM_UTF8, BOM_UTF16_LE, BOM_UTF16_BE)):
+        with suppress(UnicodeDecodeError):
+            raw = decode(raw, "strict").lstrip("\ufeff").removesuffix("\x1a").encode()
+    return raw.partition(b"\n")[0].rstrip(b"\r")
 
 
 def _prompt_passphrase() -> SecretBytes:

@@ -3,7 +3,7 @@
 import re
 from typing import BinaryIO, Final
 
-from swarmnet.core.text.saved_text import unindented
+from swarmnet.core.text.saved_text import decode
 
 MAX_KEY_FILE_BYTES: Final = 64 * 1024
 
@@ -13,7 +13,7 @@ def find_key(raw: bytes, prefix: str) -> str:
 
     If there is none, or more than one, return the whole text, for the key's parser to reject.
     """
-    text = unindented(raw).decode(errors="replace").strip()
+    text = decode(raw).strip()
     keys: set[str] = set(re.findall(rf"{prefix}-[\w+/=-]+", text, re.ASCII))
     return keys.pop() if len(keys) == 1 else text
 

@@ -17,7 +17,7 @@ from cryptography import x509
 
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.text.saved_text import first_line, saved_text, unindented
+from swarmnet.core.text.saved_text import decode, saved_text, unindented
 from swarmnet.host.system import libc
 
 CA, CERTIFICATE, KEY, PASSWORD = "kv.cacertfile", "kv.certfile", "kv.keyfile", "kv.passwordfile"
@@ -96,16 +96,13 @@ class PasswordFile:
         """Return the first line, and then the other lines that are not blank."""
         raw = self.at_start.reveal() if self.is_pipe else read_file(self.path, PASSWORD)
         try:
-            first = first_line(raw).decode()
-        except UnicodeDecodeError:
-            raise self._unusable("is not UTF-8 text") from None
-        if not first and first_line(self.at_start.reveal()):  # one that was always empty is meant to be
+            first, *others = saved_text(raw).split("\n")
+        except ValueError as error:
+            raise self._unusable(f"is not UTF-8 text: {error}") from None
+        # One that was always empty is meant to be.
+        if not first and decode(self.at_start.reveal()).partition("\n")[0]:
             raise self._unusable("has an empty first line")
-        try:
-            others = [line for line in saved_text(raw).split("\n")[1:] if line.strip()]
-        except ValueError:
-            others = []
-        return tuple(SecretBytes(each.encode()) for each in (first, *others))
+        return tuple(SecretBytes(each.encode()) for each in (first, *filter(str.strip, others)))
 
     def _unusable(self, why: str) -> InvalidArgument:
         return InvalidArgument(
