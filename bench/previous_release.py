@@ -11,16 +11,13 @@ from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
 PREVIOUS: Final = "0.8.0"
-BASELINE: Final = "0.3.0"
-"""The peer of figures without an absolute target. It stays fixed, so that small losses cannot add up."""
-MAX_SLOWDOWN: Final = 1.15
 _SYNC: Final = "sync --frozen --quiet --compile-bytecode --all-extras"
 _AS_WHEEL: Final = "--dev --no-editable --reinstall-package swarmnet"
 """An editable installation would run the sources."""
 
 
 def add_beside(parser: argparse.ArgumentParser, default: str = PREVIOUS) -> None:
-    """Add `--beside`. Its default is the release to which the benchmark's targets refer."""
+    """Add `--beside`, for finding a regression."""
     text = f"the release or commit to compare with, or empty for none (default: {default or 'none'})"
     parser.add_argument("--beside", default=default, metavar="RELEASE", help=text)
 

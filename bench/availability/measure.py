@@ -63,8 +63,6 @@ _DETECTION_S: Final = 10
 _RECOVERY_S: Final = 5 + 5 + STARTUP_S + 1
 """The default restart delay, the worker's allowance, the server's start and its next health check."""
 _PULL_RATIO: Final = Target(1.5, of="ratio")
-_ONLY_CURRENT: Final = ("upgrade", "crash")
-"""Releases up to 0.6.0 would leave the crashed task down."""
 
 
 def count_late_failures(requests: Sequence[Request]) -> float:
@@ -144,9 +142,7 @@ class Setup:
 
 def plan_steps(events: Sequence[str], previous: Path | None, compared: Sequence[str]) -> list[str]:
     """Return the directories and events for events.py."""
-    before = [
-        (previous, each) for each in events if previous and each in compared and each not in _ONLY_CURRENT
-    ]
+    before = [(previous, each) for each in events if previous and each in compared and each != "upgrade"]
     after = [(_CURRENT, each) for each in events if each != "upgrade"]
     upgrade = [(_CURRENT, "upgrade")] if previous and (before or "upgrade" in events) else []
     steps = (str(word) for step in (*before, *upgrade, *after) for word in step)

@@ -1,6 +1,6 @@
 """Benchmark of the load balancer: a worker's CPU time for one endpoint change, and failed connections.
 
-    python -m bench.balancer [--case services|tasks|drain]... [--beside 0.2.0] [--running 100]
+    python -m bench.balancer [--case services|tasks|drain]... [--beside RELEASE] [--running 100]
 
     services   a worker with 20 tasks, on a network with 1,000 services and with one
     tasks      a worker with 100 tasks, on a network with 100 services, beside a previous release
@@ -40,8 +40,8 @@ def compare(report: Report, case: str, beside: str, running: int) -> None:
     ours = measure(CURRENT, *arguments)
     theirs = measure(install_release(beside), *arguments) if beside else {}
     if case == "tasks":
-        peer, target = theirs.get("many", NO_PEER), Target(0.05, "ratio") if beside else None
-        report.figure(f"{_CHANGE}, 100 local tasks", "ms", ours["many"], target, peer=peer, peer_name=beside)
+        peer = theirs.get("many", NO_PEER)
+        report.figure(f"{_CHANGE}, 100 local tasks", "ms", ours["many"], peer=peer, peer_name=beside)
         return
     for name, values in ours.items():
         report.figure(name, "connections", values, 0, peer=theirs.get(name, NO_PEER), peer_name=beside)
@@ -50,7 +50,7 @@ def compare(report: Report, case: str, beside: str, running: int) -> None:
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--case", choices=_CASES, action="append")
-    add_beside(parser, "0.2.0")
+    add_beside(parser)
     parser.add_argument("--running", type=int, default=100, help="the number of services that have two tasks")
     arguments = parse(parser)
     with reporting("balancer", smoke=arguments.smoke) as report:

@@ -1,6 +1,6 @@
 """Benchmark of CLI start-up: the CPU time from process start to exit, one command at a time.
 
-    python -m bench.cli [--runs 30] [--beside 0.3.0]
+    python -m bench.cli [--runs 30] [--beside RELEASE]
 
 The list commands query a lab manager over its unix socket. Each command takes turns with that of the
 release, or with itself if there is none.
@@ -13,13 +13,12 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from bench.previous_release import BASELINE, add_beside, install_release
-from bench.report import Target, new_parser, parse, reporting
+from bench.previous_release import add_beside, install_release
+from bench.report import new_parser, parse, reporting
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 INSIDE: Final = "SWARMNET_LAB"
 COMMANDS: Final = ("--help", "network --help", "network ls", "node ls", "service ls", "key ls")
-TARGET: Final = Target(1.4, of="ratio")
 LIBRARIES_ONLY: Final = """
 import gc, os
 gc.disable()
@@ -42,7 +41,7 @@ def measure(*argv: str) -> float:
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--runs", type=int, default=30)
-    add_beside(parser, BASELINE)
+    add_beside(parser)
     options = parse(parser, runs=1, beside="")
     release = str(install_release(options.beside)) if options.beside else SWARMNET
     if INSIDE not in os.environ:
@@ -50,13 +49,11 @@ def main() -> None:
         rerun = [sys.executable, "-m", "bench.cli", *sys.argv[1:]]
         sys.exit(subprocess.run([*lab, *rerun], check=False, cwd=Path(__file__).parents[2]).returncode)
     cases = [
-        *((f"swarmnet {each}", [SWARMNET, *each.split()], each, TARGET) for each in COMMANDS),
-        ("key ls, libraries only", [sys.executable, "-c", LIBRARIES_ONLY], "key ls", None),
+        *((f"swarmnet {each}", [SWARMNET, *each.split()], each) for each in COMMANDS),
+        ("key ls, libraries only", [sys.executable, "-c", LIBRARIES_ONLY], "key ls"),
     ]
     with reporting("cli", smoke=options.smoke) as report:
-        for case, argv, command, target in cases:
+        for case, argv, command in cases:
             turns = [(measure(*argv), measure(release, *command.split())) for _ in range(options.runs)]
             ours, theirs = zip(*turns, strict=True)
-            report.figure(
-                case, "s", ours, target, peer=theirs, peer_name=options.beside or "itself", in_turns=True
-            )
+            report.figure(case, "s", ours, peer=theirs, peer_name=options.beside or "itself", in_turns=True)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.cluster.run import NEW_SERVICE, STARTED
-from bench.previous_release import MAX_SLOWDOWN, add_beside, install_release
+from bench.previous_release import add_beside, install_release
 from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[2]
@@ -27,7 +27,7 @@ ROOT: Final = Path(__file__).parents[2]
 
 CURRENT: Final = Path(sys.executable).with_name("swarmnet")
 
-_TARGET_BESIDE: Final = {STARTED: Target(1.1, "ratio"), NEW_SERVICE: Target(MAX_SLOWDOWN, "ratio")}
+_TARGET_BESIDE: Final = {STARTED: Target(1.1, "ratio"), NEW_SERVICE: Target(1.15, "ratio")}
 TARGET: Final = {
     # case: (unit, target on the host kernel, target on the ESP kernel)
     "worker joined, by the API": ("s", 0.1, 0.5),

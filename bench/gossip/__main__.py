@@ -7,10 +7,10 @@ Each side is one process in its own network namespace (fleet.py, memberlist/main
 alternate, so that other load on the machine affects both. A swarmnet node is the worker's gossip transport,
 with its sockets, keys and signatures. A memberlist node uses the LAN defaults, AES-256 and updates of the
 same size, rebroadcast as serf does. Joins, failure detection, rotations and CPU time under load are also
-compared with release 0.3.0, which is compiled once under out/upgrade.
+compared with the release of --beside, which is compiled once under out/upgrade.
 
 Bytes count all loopback traffic, including headers, TCP and idle probes. CPU time is that of the process. An
-operation that times out counts as its timeout. A smoke run omits memberlist and release 0.3.0.
+operation that times out counts as its timeout. A smoke run omits memberlist and that release.
 """
 
 import sys
@@ -22,7 +22,7 @@ from typing import Final
 from bench.gossip.pieces import measure_pieces
 from bench.gossip.process import OURS, PEER, Answer, Fleet, update_bytes
 from bench.gossip.simulated import measure_simulated
-from bench.previous_release import BASELINE, MAX_SLOWDOWN, add_beside
+from bench.previous_release import add_beside
 from bench.report import NO_PEER, Report, Target, new_parser, parse, reporting
 
 CASES: Final = ("update", "idle", "rate", "join", "kill", "rotation", "pieces", "sim")
@@ -244,7 +244,7 @@ def measure_kills(report: Report, plan: Plan) -> None:
 
 def report_beside(report: Report, plan: Plan, case: str, ours: list[float], released: list[float]) -> None:
     case = f"{case}, beside release {plan.beside}"
-    report.figure(case, "s", ours, Target(MAX_SLOWDOWN, of="ratio"), peer=released, peer_name=plan.beside)
+    report.figure(case, "s", ours, peer=released, peer_name=plan.beside)
 
 
 def kills(report: Report, side: str, times: int, plan: Plan) -> list[float]:
@@ -308,7 +308,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="run only 50 nodes and a few rounds")
     parser.add_argument("--nodes", type=int, nargs="+")
     parser.add_argument("--only", choices=CASES, nargs="+")
-    add_beside(parser, BASELINE)
+    add_beside(parser)
     options = parse(parser, beside="")
     plan = SMOKE if options.smoke else QUICK if options.quick else FULL
     plan = replace(

@@ -30,9 +30,7 @@ def _command(side: str) -> list[str]:
     if side in _COMMANDS:
         return _COMMANDS[side]
     python = install_release(side, compiled=True).with_name("python")
-    tree = python.parents[2]
-    module = "bench.gossip.fleet" if (tree / "bench/gossip").is_dir() else "bench.gossip_fleet"  # up to 0.7.0
-    return ["env", f"--chdir={tree}", str(python), "-m", module]
+    return ["env", f"--chdir={python.parents[2]}", str(python), "-m", "bench.gossip.fleet"]
 
 
 class Fleet:

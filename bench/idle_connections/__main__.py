@@ -128,7 +128,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=30)
     options = parse(parser, connections=ADDRESSES, runs=1)
     if INSIDE in os.environ:
-        with reporting("strangers", smoke=options.smoke) as report:
+        with reporting("idle_connections", smoke=options.smoke) as report:
             return measure(report, Lab.load(), options.connections, options.runs)
     lab = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "2", "--"]
     rerun = [*MODULE, *sys.argv[1:]]

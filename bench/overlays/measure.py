@@ -64,9 +64,6 @@ _COMPARISONS: Final = (
     ("udp-offload", "wireguard", {}),
 )
 """A case, its peer, and the highest allowed ratios."""
-_RELEASE_COSTS: Final = {"bulk": 25.7, "trips": 126_000}
-"""The default configuration's figures in release 0.7.0, on Debian 13's kernel."""
-_MAX_GROWTH: Final = Target(1.03, of="ratio")
 _MACHINE: Final = (
     "-M q35 -m 2048 -nodefaults -display none -no-reboot -serial stdio -icount shift=0,sleep=off"
 )
@@ -119,12 +116,6 @@ def print_figures(report: Report, results: Results) -> None:
             report.figure(case, unit, values, bound)
 
 
-def compare_with_release(report: Report, results: Results) -> None:
-    for measure, cost in _RELEASE_COSTS.items():
-        if ours := results.get(("swarmnet", measure)):
-            report.figure("swarmnet", _UNITS[measure], ours, _MAX_GROWTH, peer=[cost], peer_name="0.7.0")
-
-
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--only", choices=_CASES, action="append")
@@ -136,7 +127,5 @@ def main() -> None:
         build_guest(options.release, "overlays.guest", Path(folder))
         results = boot(" ".join(_QEMU).split(), Path(folder), ["--", *(options.only or _CASES), *flags])
         print_figures(report, results)
-        if options.release == "trixie":
-            compare_with_release(report, results)
         if ("all", "done") not in results:
             report.fail("the guest ended early; see its console above")

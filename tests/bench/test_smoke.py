@@ -13,7 +13,6 @@ ROOT: Final = Path(__file__).parents[2]
 FIGURES: Final = {
     "availability": 107,
     "balancer": 3,
-    "baseline": 2,
     "busy": 11,
     "cli": 7,
     "cluster": 10,
@@ -30,7 +29,7 @@ FIGURES: Final = {
     "lanes": 4,
     "logs": 6,
     "loops": 6,
-    "overlays": 10,
+    "overlays": 8,
     "policy": 10,
     "port_forward": 4,
     "probes": 2,
@@ -39,7 +38,7 @@ FIGURES: Final = {
     "size": 20,
 }
 """The number of figures that each benchmark prints in a smoke run."""
-PUBLIC_NAMES: Final = {"docker_api": "docker-api", "idle_connections": "strangers"}
+PUBLIC_NAMES: Final = {"docker_api": "docker-api"}
 """The `bench` field of the output, where it differs from the module's name."""
 MARKS: Final = {
     "availability": pytest.mark.timeout(1200),
