@@ -64,7 +64,8 @@ class FakeEngine:
         application = web.Application()
         application.router.add_get("/version", self._version)
         application.router.add_route("*", "/{version}/{rest:.*}", self._call)
-        server = web.AppRunner(application, access_log=None, shutdown_timeout=0.1)
+        # Without the cancellation, a handler that hangs on purpose would outlive its client and the test.
+        server = web.AppRunner(application, access_log=None, shutdown_timeout=0.1, handler_cancellation=True)
         await server.setup()
         self._socket.unlink(missing_ok=True)
         await web.UnixSite(server, str(self._socket)).start()
