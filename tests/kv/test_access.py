@@ -30,7 +30,7 @@ Open = Callable[..., KeyValueStore]
 
 @pytest.fixture(autouse=True)
 def patient_and_eager(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    monkeypatch.setattr(connection, "CALL_S", TIMEOUT_S)
+    monkeypatch.setattr(connection, "CALL_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr(connection, "CHECK_S", 0.1)
     monkeypatch.setattr("swarmnet.worker.network.kvstore.registry.INITIALIZE_DELAY_S", 0)
     caplog.set_level(1)

@@ -102,11 +102,11 @@ async def test_watch_and_lease_outlast_a_silent_server(
 async def test_watch_alone_notices_a_silent_server(
     kind: str, tmp_path: Path, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "CALL_S", TIMEOUT_S)
+    monkeypatch.setattr(connection, "CALL_TIMEOUT_S", TIMEOUT_S)
     with started(kind, tmp_path) as server:
         seen = await stack.enter_async_context(aclosing(client(stack, server).watch("x/")))
         await anext(seen)
-        monkeypatch.setattr(connection, "CALL_S", 0.2)
+        monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.2)
         pause(server)
         async with asyncio.timeout(TIMEOUT_S / 2):
             with pytest.raises(Unavailable, match=r"no answer within 0\.2 s"):

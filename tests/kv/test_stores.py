@@ -44,7 +44,7 @@ def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 @pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lengthen the call timeout: on a busy machine etcd can take seconds to check a password."""
-    monkeypatch.setattr(connection, "CALL_S", TIMEOUT_S)
+    monkeypatch.setattr(connection, "CALL_TIMEOUT_S", TIMEOUT_S)
 
 
 def client(url: str) -> KeyValueStore:
@@ -202,7 +202,7 @@ async def test_slow_or_dead_store_raises_errors_and_ends_watches(
         seen = store.watch("x/")
         assert (await anext(seen)).whole
         with monkeypatch.context() as patch:
-            patch.setattr(connection, "CALL_S", 0.2)
+            patch.setattr(connection, "CALL_TIMEOUT_S", 0.2)
             pause(server)
             with pytest.raises(OutcomeUnknown, match="did not answer in time"):
                 await store.put("x/a", b"1", expect=ABSENT)
@@ -210,7 +210,7 @@ async def test_slow_or_dead_store_raises_errors_and_ends_watches(
                 await store.get("x/a")
             server.process.send_signal(signal.SIGCONT)
         assert await store.put("x/b", b"1", expect=ABSENT)
-        monkeypatch.setattr(connection, "CALL_S", 1)
+        monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 1)
     try:
         with pytest.raises(Unavailable, match="cannot reach the cluster store at"):
             async for _ in seen:
@@ -256,7 +256,7 @@ async def test_failover_ends_a_watch_with_an_error(
         seen = store.watch("x/")
         assert (await anext(seen)).whole
         watching = asyncio.create_task(anext(seen))  # type: ignore[arg-type]
-        monkeypatch.setattr(connection, "CALL_S", 0.2)
+        monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.2)
         pause(server)
         with pytest.raises(Unavailable):
             await store.get("x/a")
@@ -335,7 +335,7 @@ async def test_tls_authenticates_both_store_and_client(
                     message = await _refusal(store, monkeypatch)
                     assert re.search(reason, message), message
                 else:  # a Java server's first handshake is slow
-                    monkeypatch.setattr(connection, "CALL_S", TIMEOUT_S)
+                    monkeypatch.setattr(connection, "CALL_TIMEOUT_S", TIMEOUT_S)
                     assert await store.put("a", b"1", expect=ABSENT)
             finally:
                 await store.close()
@@ -344,7 +344,7 @@ async def test_tls_authenticates_both_store_and_client(
 async def _refusal(store: KeyValueStore, monkeypatch: pytest.MonkeyPatch) -> str:
     """Return the connection error, retrying with longer timeouts while it is only a timeout."""
     for timeout_s in (1.0, 5.0, TIMEOUT_S):
-        monkeypatch.setattr(connection, "CALL_S", timeout_s)
+        monkeypatch.setattr(connection, "CALL_TIMEOUT_S", timeout_s)
         with pytest.raises(Unavailable) as caught:
             await store.get("a")
         if "no answer within" not in str(caught.value):

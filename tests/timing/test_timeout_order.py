@@ -34,8 +34,8 @@ CLIENT = dict(value("client.channels._KEEPALIVE"))
 SERVER = dict(value("manager.server.tls.SERVER_OPTIONS"))
 DOWN_S = limits.HEARTBEAT_PERIOD_S * limits.HEARTBEATS_MISSED_DOWN
 RECONNECT_S = hang_noticed_s(NODE) + value("worker.session.stream.LONGEST_PAUSE_S")
-LEADER_WAIT_S = value("manager.server.forward.LEADER_WAIT_S")
-CALL_S = value("client.tries.TIMEOUT_S")
+LEADER_TIMEOUT_S = value("manager.server.forward.LEADER_TIMEOUT_S")
+CALL_TIMEOUT_S = value("client.tries.TIMEOUT_S")
 DRAIN_S = max(
     value(f"worker.orchestrator.reconciler.{each}DRAIN_S") for each in ("", "CLIENTS_", "SUPERSEDED_")
 )
@@ -62,10 +62,14 @@ ASCENDING = {
         value("manager.raft.handover.HANDOVER_S"),
         value("manager.raft.handover._TRANSFER_S"),
     ),
-    "a call waits out an election with a split vote": (2 * RAFT.election_max_s, LEADER_WAIT_S, CALL_S),
+    "a call waits out an election with a split vote": (
+        2 * RAFT.election_max_s,
+        LEADER_TIMEOUT_S,
+        CALL_TIMEOUT_S,
+    ),
     "an election does not count as being cut off": (
         2 * RAFT.election_max_s,
-        value("manager.cluster.contact._ELECTION_S"),
+        value("manager.cluster.contact._ELECTION_TIMEOUT_S"),
     ),
     "an unknown key waits until the manager knows whether it is behind": (
         2 * RAFT.election_max_s,
@@ -80,7 +84,7 @@ ASCENDING = {
     "a worker leaves a hung manager before it is marked down": (RECONNECT_S, DOWN_S),
     "a dead worker's session ends before it is marked down": (hang_noticed_s(SERVER), DOWN_S),
     "a new leader waits for the workers of a hung one, with a margin": (
-        RECONNECT_S + LEADER_WAIT_S,
+        RECONNECT_S + LEADER_TIMEOUT_S,
         value("manager.dispatcher.liveness.FIND_LEADER_S"),
     ),
     "a worker returns before a new leader admits its copy": (
@@ -96,7 +100,7 @@ ASCENDING = {
         value("manager.dispatcher.admission.RETURN_S"),
     ),
     "a hello waits out an election and the admission": (
-        LEADER_WAIT_S + value("manager.dispatcher.admission.RETURN_S"),
+        LEADER_TIMEOUT_S + value("manager.dispatcher.admission.RETURN_S"),
         value("worker.session.stream.ANSWER_TIMEOUT_S"),
     ),
     "the leader notices its own outage before it marks workers down": (
@@ -105,12 +109,12 @@ ASCENDING = {
         limits.HEARTBEATS_MISSED_DOWN,
     ),
     "a root rotation sees a client that missed one call": (
-        2 * value("client.renewal._PERIOD_S"),
+        2 * value("client.renewal._WAKE_TIMEOUT_S"),
         value("manager.cluster.root_rotation._CONNECTED_S"),
         value("manager.cluster.root_rotation.CLIENT_WAIT_S"),
     ),
     # Nested calls: the inner one ends first, so that its answer reaches the caller
-    "a command in a task": (limits.EXECUTION_TIMEOUT_S, limits.NODE_QUERY_TIMEOUT_S, CALL_S),
+    "a command in a task": (limits.EXECUTION_TIMEOUT_S, limits.NODE_QUERY_TIMEOUT_S, CALL_TIMEOUT_S),
     "a container's logs": (
         value("worker.orchestrator.docker.containers._LOG_TIMEOUT_S"),
         limits.NODE_QUERY_TIMEOUT_S,
@@ -125,22 +129,23 @@ ASCENDING = {
         limits.NODE_QUERY_TIMEOUT_S,
     ),
     "a tag's lookup at a silent registry, and then at the workers": (
-        value("host.registry.jobs._RESOLVE_TIMEOUT_S") + value("manager.control.image_digests._WORKERS_S"),
-        CALL_S,
+        value("host.registry.jobs._RESOLVE_TIMEOUT_S")
+        + value("manager.control.image_digests._WORKERS_TIMEOUT_S"),
+        CALL_TIMEOUT_S,
     ),
     "a policy's confirmation by a silent node": (
-        limits.POLICY_WAIT_S + value("manager.control.node_queries.confirmation._POLICY_ANSWER_S"),
-        CALL_S + requested_wait_s(ConfirmPolicyRequest()),
+        limits.POLICY_WAIT_S + value("manager.control.node_queries.confirmation._POLICY_TIMEOUT_S"),
+        CALL_TIMEOUT_S + requested_wait_s(ConfirmPolicyRequest()),
         value("cli.connection.manager.CALL_TIMEOUT_S"),
     ),
     "a container's lease": (
-        value("worker.attach.source._CALL_S"),
+        value("worker.attach.source._CALL_TIMEOUT_S"),
         value("worker.attach.attacher._SOURCE_S"),
         value("worker.plugins.client.ATTACH_TIMEOUT_S"),
     ),
     "a join": (
-        value("host.node.enrol.CONNECT_S")
-        + value("host.node.enrol.CALL_S")
+        value("host.node.enrol.CONNECT_TIMEOUT_S")
+        + value("host.node.enrol.CALL_TIMEOUT_S")
         + value("worker.swarm_mode.node.JOIN_TIMEOUT_S"),
         value("cli.connection.daemons.LOCAL_TIMEOUT_S"),
     ),
@@ -148,7 +153,7 @@ ASCENDING = {
         value("worker.network.dns.upstream.RETRY_S"),
         value("worker.network.dns.upstream.SILENT_S"),
         value("worker.network.dns.upstream.TIMEOUT_S"),
-        value("worker.network.dns.server._IDLE_S"),
+        value("worker.network.dns.server._IDLE_TIMEOUT_S"),
     ),
     # Probes and keys
     "a direct and an indirect gossip probe fit in one period": (
@@ -187,8 +192,8 @@ ASCENDING = {
     ),
     "a network's removal waits for its last task": (TASK_STOP_S, limits.NETWORK_REMOVAL_S),
     "a worker waits until a task is drained and killed": (
-        DRAIN_S + value("worker.orchestrator.process.shims.KILL_MARGIN_S"),
-        value("worker.common.agent._STOP_MARGIN_S"),
+        DRAIN_S + value("worker.orchestrator.process.shims.KILL_TIMEOUT_S"),
+        value("worker.common.agent._STOP_TIMEOUT_S"),
     ),
     "a departure is announced across an election": (
         2 * RAFT.election_max_s,
@@ -201,12 +206,12 @@ ASCENDING = {
     ),
     "a shutdown does not take a busy worker for a hung one": (
         2 * value("worker.shutdown_socket._KEEPALIVE_S"),
-        value("worker.shutdown_socket.SILENCE_S"),
+        value("worker.shutdown_socket.SILENCE_TIMEOUT_S"),
     ),
     "systemd lets a worker announce its restart and close its files": (
         value("worker.swarm_mode.departure.ANNOUNCE_S")
-        + value("worker.network.policy.archive._CLOSE_S")
-        + value("host.aio.background_writer._CLOSE_S"),
+        + value("worker.network.policy.archive._CLOSE_TIMEOUT_S")
+        + value("host.aio.background_writer._CLOSE_TIMEOUT_S"),
         unit_s("worker", "TimeoutStopSec"),
     ),
     "systemd lets a manager hand over": (

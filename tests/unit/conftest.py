@@ -1,100 +1,29 @@
 """Makes unit tests independent of the machine.
 
-The product's timeouts are lengthened, so that a stall of the machine does not trigger one.
+The product's timeouts are scaled up, so that a stall of the machine does not trigger one.
 A test of a timeout sets it itself, with `monkeypatch` or `keep_grpc_timeout`.
 Compiled modules keep their constants.
 """
 
+import asyncio
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import cache
 from importlib import import_module
 from inspect import signature
 from pathlib import Path
+from types import ModuleType
 from typing import Final
 
 import grpc.aio
 import pytest
 from aiohttp import ClientTimeout
-from tests.support.timeouts import NEVER_S
+from tests.support.timeouts import NEVER_S, SCALE, TIMEOUT_S
 
 from swarmnet.worker.network.firewall import xtables
 from swarmnet.worker.network.netlink import conntrack_settings
 
-_TIMEOUTS: Final = {
-    "cli.commands.exec_session": "_EXIT_TIMEOUT_S",
-    "cli.commands.image.upload": "TIMEOUT_S",
-    "cli.commands.swarm.host_worker": "_REPORT_S",
-    "cli.connection.channels": "_CONNECT_TIMEOUT_S",
-    "cli.dashboard.tail": "_TIMEOUT_S",
-    "cli.docker_api.clients": "_TIMEOUT_S",
-    "cli.docker_api.system": "_TIMEOUT_S",
-    "cli.lab.port_forwarding": "_TIMEOUT_S",
-    "cli.parsing.names": "_TIMEOUT_S",
-    "client.blocking": "_CONNECT_S",
-    "client.managers": "_CONNECT_S _GRACE_S",
-    "client.nearest": "_CONNECT_TIMEOUT_S",
-    "client.lockout": "_HANDSHAKE_S",
-    "client.renewal": "_FINISH_S _PERIOD_S",
-    "host.aio.background_writer": "_CLOSE_S",
-    "host.aio.disk_thread": "_PATIENCE_S",
-    "host.system.docker_swarm": "_TIMEOUT_S",
-    "host.aio.reachability": "PROBE_TIMEOUT_S",
-    "host.aio.streams": "STATUS_WAIT_S",
-    "host.daemon.metrics": "_DISK_TIMEOUT_S _READING_TIMEOUT_S _REQUEST_TIMEOUT_S",
-    "host.daemon.other_daemon": "_TIMEOUT_S",
-    "host.node.enrol": "CALL_S CONNECT_S",
-    "host.node.renewal": "CALL_S",
-    "host.registry.jobs": "_RESOLVE_TIMEOUT_S",
-    "host.system.stalls": "STALL_S",
-    "manager.cluster.addresses": "_CALL_TIMEOUT_S",
-    "manager.cluster.contact": "_DOWN_AFTER_S _ELECTION_S",
-    "manager.transitions.demotion": "_CALL_S",
-    "manager.transitions.init_and_join": "_JOIN_S",
-    "manager.compat.task_attachments": "_PLACEMENT_TIMEOUT_S",
-    "manager.control.node_queries.confirmation": "_LAST_ANSWER_S _POLICY_ANSWER_S",
-    "manager.control.node_queries.execution": "_SPEC_TIMEOUT_S",
-    "manager.control.raft": "_QUERY_TIMEOUT_S",
-    "manager.control.image_digests": "_PLATFORMS_S _WORKERS_S",
-    "manager.dispatcher.attachments": "_RECALL_S",
-    "manager.dispatcher.node_queries": "NODE_QUERY_TIMEOUT_S",
-    "manager.dispatcher.service": "_HELLO_S",
-    "manager.raft.membership": "_CHANGE_S CONNECT_S",
-    "manager.raft.node": "_ENGINE_TIMEOUT_S",
-    "manager.raft.transport.link": "CONNECT_S",
-    "manager.raft.transport.listener": "HANDSHAKE_S",
-    "manager.server.forward": "LEADER_WAIT_S",
-    "manager.server.interceptor": "_FIRST_MESSAGE_S",
-    "manager.server.locked_listener": "_HELLO_S",
-    "worker.common.agent": "_STOP_MARGIN_S",
-    "worker.attach.source": "_CALL_S",
-    "worker.network.dns.forwarder": "TIMEOUT_S",
-    "worker.network.dns.server": "_IDLE_S",
-    "worker.network.gossip.syncs": "SYNC_TIMEOUT_S",
-    "worker.network.kvstore.stores.connection": "CALL_S",
-    "worker.network.policy.archive": "_CLOSE_S",
-    "worker.swarm_mode.node": "JOIN_TIMEOUT_S",
-    "worker.orchestrator.docker.data_root": "_TIMEOUT_S",
-    "worker.orchestrator.attachments": "_CALL_S",
-    "worker.orchestrator.docker.containers": "_LOG_TIMEOUT_S _TIMEOUT_S EXECUTION_TIMEOUT_S",
-    "worker.orchestrator.docker.logs": "_IDLE_S",
-    "worker.orchestrator.docker.volumes": "_SILENT_S _TIMEOUT_S",
-    "worker.orchestrator.executors": "_TIMEOUT_S",
-    "worker.orchestrator.images.loading": "_TIMEOUT_S",
-    "worker.orchestrator.process.exec_process": "EXECUTION_TIMEOUT_S",
-    "worker.orchestrator.process.private_watch": "EXECUTION_TIMEOUT_S",
-    "worker.orchestrator.process.shims": "_TIMEOUT_S KILL_MARGIN_S",
-    "worker.orchestrator.supervisor": "_STUCK_START_S",
-    "worker.plugins.client": "_ANSWER_S",
-    "worker.plugins.docker_networks": "_GATEWAY_TIMEOUT_S _NAME_TIMEOUT_S",
-    "worker.session.exec_sessions": "NODE_QUERY_TIMEOUT_S",
-    "worker.session.hops": "_TIMEOUT_S",
-    "worker.session.node_queries": "NODE_QUERY_TIMEOUT_S",
-    "worker.session.promotion": "_CALL_TIMEOUT_S _INFO_TIMEOUT_S",
-    "worker.session.reconnection": "_TIMEOUT_S",
-    "worker.session.stream": "_LEAVE_TIMEOUT_S ANSWER_TIMEOUT_S",
-    "worker.shutdown_socket": "SILENCE_S",
-}
-"""The constants of each module that limit a wait for a peer, a thread or a process."""
+_PACKAGES: Final = ("host", "client", "manager", "worker", "cli")  # `core` waits for nothing
 _GRPC_TIMEOUTS: Final = dict.fromkeys(
     (
         "grpc.http2.ping_timeout_ms",
@@ -125,18 +54,44 @@ def _with_long_timeouts(make: Callable[..., object]) -> Callable[..., object]:
     return wrapper
 
 
+@cache
+def _timeouts() -> list[tuple[ModuleType, str]]:
+    """Return each constant whose name ends with TIMEOUT_S, in every module that defines or imports it.
+
+    All are imported here, before any is scaled: a later import would copy a scaled constant for good.
+    """
+    roots = [Path(__file__).parents[2] / each for each in _PACKAGES]
+    names = [
+        ".".join(file.relative_to(root).with_suffix("").parts)
+        for root in roots
+        for file in sorted(root.glob("swarmnet/**/*.py"))
+        if b"TIMEOUT_S" in file.read_bytes()
+    ]
+    modules = [import_module(each) for each in names]
+    return [(module, name) for module in modules for name in vars(module) if name.endswith("TIMEOUT_S")]
+
+
 @pytest.fixture(scope="module", autouse=True)
 def long_timeouts() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        # Import all first: a module that is imported later would copy a patched constant for good.
-        modules = {import_module(f"swarmnet.{module}"): names for module, names in _TIMEOUTS.items()}
-        for module, names in modules.items():
-            for name in names.split():
-                patch.setattr(module, name, NEVER_S)
+        for module, name in _timeouts():
+            patch.setattr(module, name, SCALE * getattr(module, name))
         patch.setattr("swarmnet.cli.docker_api.engine._PING", ClientTimeout(total=NEVER_S))
         for module, name in _GRPC_FACTORIES:
             patch.setattr(module, name, _with_long_timeouts(getattr(module, name)))
         yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+async def no_abandoned_tasks() -> AsyncIterator[None]:
+    """Cancel the tasks that a file leaves behind. Otherwise, their collection could fail any later test."""
+    before = asyncio.all_tasks()
+    yield
+    abandoned = asyncio.all_tasks() - before - {asyncio.current_task()}
+    for each in abandoned:
+        each.cancel()
+    async with asyncio.timeout(TIMEOUT_S):
+        await asyncio.gather(*abandoned, return_exceptions=True)
 
 
 @pytest.fixture(scope="module", autouse=True)

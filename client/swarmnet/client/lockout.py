@@ -14,7 +14,7 @@ from swarmnet.core.text import hostport
 
 CLIENT_ROLE: Final = "swarmnet-client"
 READER_ROLE: Final = "swarmnet-reader"
-_HANDSHAKE_S: Final = 1.0
+_HANDSHAKE_TIMEOUT_S: Final = 1.0
 _OTHER_ROOT: Final = (
     "the manager has another root certificate, because the root was rotated while this client did not renew, "
     "or because it belongs to another swarm"
@@ -49,7 +49,7 @@ def own_flaw(identity: Identity) -> str:
 def diagnose(identity: Identity, address: str) -> str:
     """Return why the identity cannot connect to a manager that answers, or "" if it is not the cause."""
     try:
-        with socket.create_connection(hostport.split(address, 0), _HANDSHAKE_S) as connection:
+        with socket.create_connection(hostport.split(address, 0), _HANDSHAKE_TIMEOUT_S) as connection:
             if flaw := own_flaw(identity):
                 return flaw
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

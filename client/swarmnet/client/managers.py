@@ -17,8 +17,8 @@ from swarmnet.host.aio.reachability import probe_addresses
 
 __all__ = ["Identity", "Managers", "blocking_channel"]
 
-_CONNECT_S: Final = 2.0
-_GRACE_S: Final = 10.0
+_CONNECT_TIMEOUT_S: Final = 2.0
+_GRACE_TIMEOUT_S: Final = 10.0
 
 
 class _Connection:
@@ -94,7 +94,7 @@ class Managers:
         if self._connection is not None and self._connection.pipe.ended is not None:
             self.leave(self._connection.pipe)
         if self._connection and self._renewer and self._connection.identity is not self._renewer.identity:
-            self._close_later(self._connection, _GRACE_S)
+            self._close_later(self._connection, _GRACE_TIMEOUT_S)
             self._connection = None
         return self._connection.pipe if self._connection is not None else None
 
@@ -103,7 +103,7 @@ class Managers:
         if self._connection is None or pipe is not self._connection.pipe:
             return
         if pipe.ended is not None or len(self._addresses) > 1:
-            self._close_later(self._connection, _GRACE_S)
+            self._close_later(self._connection, _GRACE_TIMEOUT_S)
             self._connection = None
             self._select_next()
 
@@ -132,7 +132,7 @@ class Managers:
         identity = self._identity if self._renewer is None else self._renewer.reload()
         channel = asyncio_channel(address, identity)
         try:
-            async with asyncio.timeout(_CONNECT_S):
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 await _wait_ready(channel)
         except TimeoutError:
             await channel.close()

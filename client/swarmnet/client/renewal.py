@@ -16,10 +16,10 @@ from swarmnet.host.system.private_files import write_private
 if TYPE_CHECKING:
     from swarmnet.api.v1.ca_pb2 import IssueCertificateResponse
 
-_PERIOD_S: Final = 5.0
+_WAKE_TIMEOUT_S: Final = 5.0
 """The time between two checks. Each also tells a root rotation that this client is connected."""
 _PAUSE_S: Final = 1.0
-_FINISH_S: Final = 10.0
+_FINISH_TIMEOUT_S: Final = 10.0
 FAILURES: Final = (OSError, ValueError, TypeError, SwarmnetError)
 """The errors of a renewal."""
 
@@ -120,13 +120,13 @@ class Renewer:
         self._wake.set()
         if self.is_due and self._thread not in (None, threading.current_thread()):
             assert self._thread is not None
-            self._thread.join(_FINISH_S)
+            self._thread.join(_FINISH_TIMEOUT_S)
 
     def _run(self, wake: threading.Event, stopping: threading.Event) -> None:
         with closing(self._connect(self)) as swarm:
             connected_as = self.identity
             while True:
-                wake.wait(_PERIOD_S)
+                wake.wait(_WAKE_TIMEOUT_S)
                 wake.clear()
                 if self.is_due or not stopping.is_set():
                     if self.reload() is not connected_as:

@@ -95,7 +95,7 @@ def _watch_stores(log_entries: int) -> list[Any]:
     vars(active)["Store"] = watched
     vars(node)["Tuning"] = partial(node.Tuning, log_entries=log_entries)
     vars(disk_watch)["CHECK_S"] = 0.1  # so that faults of a second or two suspend a manager
-    vars(stalls)["STALL_S"] = 1.0
+    vars(stalls)["STALL_TIMEOUT_S"] = 1.0
     return made
 
 

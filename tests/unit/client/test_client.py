@@ -51,7 +51,7 @@ def long_stagger(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def no_wait_for_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmnet.manager.server.forward.LEADER_WAIT_S", 0.0)
+    monkeypatch.setattr("swarmnet.manager.server.forward.LEADER_TIMEOUT_S", 0.0)
 
 
 @pytest.fixture

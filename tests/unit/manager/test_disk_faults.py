@@ -21,7 +21,7 @@ from swarmnet.manager.raft import disk_watch
 @pytest.fixture
 async def host(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_watch, "CHECK_S", 0.1)
-    monkeypatch.setattr(stalls, "STALL_S", 1.0)
+    monkeypatch.setattr(stalls, "STALL_TIMEOUT_S", 1.0)
     async with hosts(tmp_path) as (first, _):
         await first.create_swarm()
         yield first

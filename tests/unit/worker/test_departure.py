@@ -96,7 +96,7 @@ async def test_command_waits_only_for_the_worker_of_its_state_directory(tmp_path
 
 
 async def test_command_gives_up_on_a_hung_or_killed_worker(tmp_path, monkeypatch):
-    monkeypatch.setattr(shutdown_socket, "SILENCE_S", 0.01)
+    monkeypatch.setattr(shutdown_socket, "SILENCE_TIMEOUT_S", 0.01)
     async with asyncio.timeout(TIMEOUT_S):
         with socket.create_server(str(tmp_path / "stop.sock"), family=socket.AF_UNIX):
             await ask_worker(tmp_path, tmp_path)

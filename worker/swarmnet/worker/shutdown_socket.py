@@ -16,7 +16,7 @@ from swarmnet.host.aio.jobs import Jobs
 
 log = structlog.get_logger()
 
-SILENCE_S: Final = 5.0
+SILENCE_TIMEOUT_S: Final = 5.0
 """A worker that sends nothing for this long hangs."""
 _KEEPALIVE_S: Final = 0.5
 _SOCKET: Final = "stop.sock"
@@ -55,7 +55,7 @@ async def ask_worker(run_dir: Path, state_dir: Path) -> None:
         reader, writer = await asyncio.open_unix_connection(run_dir / _SOCKET)
         with closing(writer):
             writer.write(_request(state_dir))
-            while await asyncio.wait_for(reader.read(1), SILENCE_S):
+            while await asyncio.wait_for(reader.read(1), SILENCE_TIMEOUT_S):
                 pass
     except OSError as error:
         if await asyncio.to_thread(state_dir.exists):  # a manager-only host has no worker state

@@ -31,7 +31,7 @@ def measure(folder: Path) -> Measured:
     assert child.stdout is not None
     clock, found = stalls.StallClock(child.pid), {}
     with child.stdout as output:
-        while clock.stuck_s < stalls.STALL_S:
+        while clock.stuck_s < stalls.STALL_TIMEOUT_S:
             if not select.select([output], [], [], stalls.SAMPLE_S)[0]:
                 clock.sample()
             elif line := output.readline():

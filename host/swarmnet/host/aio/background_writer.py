@@ -13,7 +13,7 @@ import structlog
 log = structlog.get_logger()
 
 T = TypeVar("T")
-_CLOSE_S: Final = 5.0
+_CLOSE_TIMEOUT_S: Final = 5.0
 
 
 class BackgroundWriter(Generic[T]):
@@ -38,7 +38,7 @@ class BackgroundWriter(Generic[T]):
     async def close(self) -> None:
         """Wait a few seconds at most for the current write, then stop the thread."""
         if self._job is not None:
-            await asyncio.wait((self._job,), timeout=_CLOSE_S)
+            await asyncio.wait((self._job,), timeout=_CLOSE_TIMEOUT_S)
         self._thread.shutdown(wait=False)
 
     async def _write_newest(self) -> None:

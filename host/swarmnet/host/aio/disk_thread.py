@@ -14,7 +14,7 @@ from swarmnet.host.system import stalls
 
 T = TypeVar("T")
 
-_PATIENCE_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 
 
 class DiskThread:
@@ -25,7 +25,7 @@ class DiskThread:
     """
 
     def __init__(self, folder: Path, patience_s: float | None = None) -> None:
-        self._folder, self._patience_s = folder, patience_s or _PATIENCE_S
+        self._folder, self._patience_s = folder, patience_s or _TIMEOUT_S
         self._lock = threading.Lock()
         self._current: tuple[futures.Future[Any], stalls.StallClock] | None = None
 

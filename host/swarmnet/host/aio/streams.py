@@ -8,7 +8,7 @@ import asyncio
 from typing import Any, Final, TypeVar
 
 CallT = TypeVar("CallT")
-STATUS_WAIT_S: Final = 2.0
+STATUS_TIMEOUT_S: Final = 2.0
 """A failed writer's timeout for the server's status, which arrives only after all responses are read."""
 
 
@@ -34,6 +34,6 @@ class _StatusKeeper:
     def set_internal_error(self, error: str) -> None:
         if not self._inner.done():
             timer = asyncio.get_running_loop().call_later(
-                STATUS_WAIT_S, self._inner.set_internal_error, error
+                STATUS_TIMEOUT_S, self._inner.set_internal_error, error
             )
             self._inner.add_done_callback(timer.cancel)

@@ -27,8 +27,8 @@ from swarmnet.host.aio.reachability import Port, probe_addresses
 from swarmnet.host.node.channel import await_response, bootstrap_channel, unreachable
 from swarmnet.host.node.identity import MANAGER, WORKER, Identity, SigningRequest, make_request
 
-CONNECT_S: Final = 5.0
-CALL_S: Final = 10.0
+CONNECT_TIMEOUT_S: Final = 5.0
+CALL_TIMEOUT_S: Final = 10.0
 _ROLES: Final = {types.ROLE_MANAGER: MANAGER, types.ROLE_WORKER: WORKER}
 
 
@@ -92,7 +92,7 @@ async def _enrol_at(
     full.cluster_version = CURRENT
     async with bootstrap_channel(root_pem, address) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
-        answer = await await_response(stub.IssueCertificate(full, timeout=CALL_S), address)
+        answer = await await_response(stub.IssueCertificate(full, timeout=CALL_TIMEOUT_S), address)
     identity = identity_from_response(answer, signing, root_pem)
     if identity.role != _ROLES[request.role]:
         given, wanted = (each.removeprefix("swarmnet-") for each in (identity.role, _ROLES[request.role]))
@@ -122,7 +122,7 @@ async def _pinned_root(address: str, token: JoinToken) -> bytes:
     async with bootstrap_channel(presented, address) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
         try:
-            answer = await stub.GetRootCertificate(ca_pb2.GetRootCertificateRequest(), timeout=CALL_S)
+            answer = await stub.GetRootCertificate(ca_pb2.GetRootCertificateRequest(), timeout=CALL_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             code = error.code().name.lower().replace("_", " ")
             raise unreachable(address, f"the server did not return a root CA certificate ({code})") from None
@@ -142,10 +142,10 @@ async def presented_certificate(address: str) -> bytes:
     host, port = hostport.split(address, BOOTSTRAP_PORT)
     probe = await asyncio.to_thread(_make_probe)
     try:
-        async with asyncio.timeout(CONNECT_S):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             _, writer = await asyncio.open_connection(host, port, ssl=probe)
     except TimeoutError:
-        raise unreachable(address, f"no answer within {CONNECT_S:g} s") from None
+        raise unreachable(address, f"no answer within {CONNECT_TIMEOUT_S:g} s") from None
     except OSError as error:
         raise unreachable(address, error.strerror or str(error)) from error
     presented = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)

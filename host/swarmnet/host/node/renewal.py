@@ -32,7 +32,7 @@ from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_r
 log = structlog.get_logger()
 
 T = TypeVar("T")
-CALL_S: Final = 10.0
+CALL_TIMEOUT_S: Final = 10.0
 _LONGEST_SLEEP_S: Final = 3600.0
 """The longest interval between reports to the managers."""
 _CLOCK_CHECK_S: Final = 30.0
@@ -145,7 +145,7 @@ class Renewal:
     async def wait_for_first_report(self) -> None:
         """Give a new node time to report its certificate, which changes its version in the swarm's state."""
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._has_tried.wait(), CALL_S)
+            await asyncio.wait_for(self._has_tried.wait(), CALL_TIMEOUT_S)
 
     async def run(self) -> None:
         """Run the renewal loop forever. Log failures and retry with exponential backoff."""
@@ -204,7 +204,7 @@ class Renewal:
         signing = await asyncio.to_thread(make_request)
         request = ca_pb2.RenewCertificateRequest(csr_pem=signing.pem.decode())
         request.proof = self._sign(renewal_message(request.csr_pem))
-        answer = await self._ask(lambda stub: stub.RenewCertificate(request, timeout=CALL_S))
+        answer = await self._ask(lambda stub: stub.RenewCertificate(request, timeout=CALL_TIMEOUT_S))
         await self._use(fresh := self._identity_in(answer, signing))
         self._must_replace_key, self._temporary_until = False, None
         self._point = self._rng.random()
@@ -224,7 +224,7 @@ class Renewal:
                 [hostport.join(host, port) for host in hosts for port in ports],
                 lambda address: bootstrap_channel(old.root_pem, address),
                 lambda channel: ca_pb2_grpc.BootstrapStub(channel).ReissueCertificate(
-                    request, timeout=CALL_S
+                    request, timeout=CALL_TIMEOUT_S
                 ),
             )
         except SwarmnetError as error:
@@ -255,7 +255,7 @@ class Renewal:
             root_certificate_pem=self.identity.root_pem.decode(),
             key_derivation=self._key_derivation,
         )
-        answer = await self._ask(lambda stub: stub.ReportCertificate(request, timeout=CALL_S))
+        answer = await self._ask(lambda stub: stub.ReportCertificate(request, timeout=CALL_TIMEOUT_S))
         if (ports := tuple(answer.bootstrap_ports)) != self.identity.bootstrap_ports:
             await self._use(replace(self.identity, bootstrap_ports=ports))
         return answer.root_certificate_pem.encode()

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-STALL_S: Final = 10.0
+STALL_TIMEOUT_S: Final = 10.0
 """How long a call may make no progress before its disk counts as stalled."""
 SAMPLE_S: Final = 0.5
 _BUSY_WEIGHT: Final = 1 / 12

@@ -8,9 +8,9 @@ from typing import Final, Protocol
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.store.state import Transaction
 
-_ELECTION_S: Final = 3.0
+_ELECTION_TIMEOUT_S: Final = 3.0
 """How long a manager may lack a leader before it counts as cut off."""
-_DOWN_AFTER_S: Final = 5.0
+_DOWN_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.5
 
 
@@ -33,7 +33,9 @@ class Majority:
 
     async def run(self) -> None:
         while True:
-            self._polls_left = round(_ELECTION_S / _POLL_S) if self._hears_leader() else self._polls_left - 1
+            self._polls_left = (
+                round(_ELECTION_TIMEOUT_S / _POLL_S) if self._hears_leader() else self._polls_left - 1
+            )
             if self._polls_left == 0:
                 self._on_lost()
             await asyncio.sleep(_POLL_S)
@@ -58,7 +60,7 @@ class ManagerStates:
                 continue
             is_down = node.state == types.NODE_STATE_DOWN
             if (is_down and id_ not in silent) or (
-                not is_down and now - self._silent_since.get(id_, now) >= _DOWN_AFTER_S
+                not is_down and now - self._silent_since.get(id_, now) >= _DOWN_TIMEOUT_S
             ):
                 changed = transaction.edit(node)
                 changed.state = types.NODE_STATE_READY if is_down else types.NODE_STATE_DOWN

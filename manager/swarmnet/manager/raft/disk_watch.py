@@ -45,7 +45,10 @@ class DiskWatch:
         self._probed_at = 0
         self._write_fault: DiskFault | None = None
         self._probe: asyncio.Task[None] | None = None
-        self._writes, self._measurements = DiskThread(directory, stalls.STALL_S), DiskThread(directory)
+        self._writes, self._measurements = (
+            DiskThread(directory, stalls.STALL_TIMEOUT_S),
+            DiskThread(directory),
+        )
 
     @property
     def is_blocked(self) -> bool:

@@ -19,14 +19,14 @@ from swarmnet.manager.raft.engine import Engine
 from swarmnet.manager.raft.entries import Change
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.pending import Answer, Pending, resolve
-from swarmnet.manager.raft.transport.link import CONNECT_S, unreachable
+from swarmnet.manager.raft.transport.link import CONNECT_TIMEOUT_S, unreachable
 
 log = structlog.get_logger()
 
 Dialer = Callable[[Member], grpc.aio.Channel]
 """Opens a mutual TLS channel to a member's API and verifies the member's node ID."""
 
-_CHANGE_S: Final = 10.0
+_CHANGE_TIMEOUT_S: Final = 10.0
 
 
 class Membership:
@@ -49,7 +49,10 @@ class Membership:
     async def begin(self, change: Change) -> asyncio.Task[None]:
         """Append a membership change. Return a task that ends when it commits, or raises OutcomeUnknown."""
         await self._acquire_lock()
-        appended, committed = self._pending.expect(_CHANGE_S), self._pending.expect(2 * _CHANGE_S)
+        appended, committed = (
+            self._pending.expect(_CHANGE_TIMEOUT_S),
+            self._pending.expect(2 * _CHANGE_TIMEOUT_S),
+        )
         committed.add_done_callback(lambda _: self._lock.release())
         post = partial(self._engine.change, change, partial(resolve, appended), partial(resolve, committed))
         self._engine.post(post)
@@ -65,7 +68,7 @@ class Membership:
 
     async def _acquire_lock(self) -> None:
         try:
-            async with asyncio.timeout(_CHANGE_S):
+            async with asyncio.timeout(_CHANGE_TIMEOUT_S):
                 await self._lock.acquire()
         except TimeoutError:
             raise FailedPrecondition(
@@ -92,9 +95,9 @@ class Membership:
 async def check_reachable(channel: grpc.aio.Channel, member: Member) -> None:
     """Raise FailedPrecondition unless a joining member's API is reachable. Closes the channel."""
     try:
-        async with asyncio.timeout(CONNECT_S):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             await channel.channel_ready()
     except TimeoutError:
-        raise unreachable(member.address, f"no answer within {CONNECT_S:g} s") from None
+        raise unreachable(member.address, f"no answer within {CONNECT_TIMEOUT_S:g} s") from None
     finally:
         await channel.close()

@@ -32,7 +32,7 @@ _INTERNAL: Final = Internal("internal error in the manager", hint="See the leade
 _LAG_ATTEMPTS: Final = 35
 _LAG_PAUSE_S: Final = 0.1
 """The total wait is a little longer than key_check.BEHIND_S."""
-_FIRST_MESSAGE_S: Final = 1.0
+_FIRST_MESSAGE_TIMEOUT_S: Final = 1.0
 """How long to wait for a refused stream's first message before sending the refusal."""
 
 
@@ -194,7 +194,7 @@ async def _read_first_message(context: Context) -> None:
     discards the status and reports an internal error.
     """
     with suppress(TimeoutError, DecodeError):
-        async with asyncio.timeout(_FIRST_MESSAGE_S):
+        async with asyncio.timeout(_FIRST_MESSAGE_TIMEOUT_S):
             await context.read()
 
 

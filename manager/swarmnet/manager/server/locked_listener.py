@@ -16,7 +16,7 @@ from swarmnet.manager.raft.transport.link import LOCKED_ALERT
 log = structlog.get_logger()
 
 _MAX_CONNECTIONS: Final = 64
-_HELLO_S: Final = 3.0
+_HELLO_TIMEOUT_S: Final = 3.0
 
 
 class LockedListener:
@@ -46,7 +46,7 @@ class LockedListener:
         try:
             with suppress(OSError, TimeoutError):
                 if self._open <= _MAX_CONNECTIONS:
-                    async with asyncio.timeout(_HELLO_S):
+                    async with asyncio.timeout(_HELLO_TIMEOUT_S):
                         await reader.read(1 << 14)
                     writer.write(LOCKED_ALERT)
                     writer.write_eof()

@@ -29,7 +29,7 @@ _POLL_S: Final = 0.5
 _RETRY_S: Final = 1.0
 _REMOVED_S: Final = 10.0
 """The polling interval after the other managers have rejected this node as unknown."""
-_CALL_S: Final = 5.0
+_CALL_TIMEOUT_S: Final = 5.0
 _LOCAL_S: Final = 30.0
 _NO_WORKER: Final = (
     "this manager was demoted, but no swarmnet-worker answers on this host to take its place: start it, or "
@@ -107,7 +107,7 @@ async def _hand_over(worker: Path, credentials: Identity, managers: Sequence[str
         )
         request = ca_pb2.RenewCertificateRequest(csr_pem=offer.csr_pem, role=types.ROLE_WORKER)
         issued = await _ask_managers(
-            credentials, managers, lambda stub: stub.RenewCertificate(request, timeout=_CALL_S)
+            credentials, managers, lambda stub: stub.RenewCertificate(request, timeout=_CALL_TIMEOUT_S)
         )
         take_over = local_pb2.TakeOverRequest(
             certificate_pem=issued.certificate_pem,
@@ -119,7 +119,9 @@ async def _hand_over(worker: Path, credentials: Identity, managers: Sequence[str
 
 async def _get_role(credentials: Identity, managers: Sequence[str]) -> ca_pb2.GetRoleResponse:
     request = ca_pb2.GetRoleRequest()
-    return await _ask_managers(credentials, managers, lambda stub: stub.GetRole(request, timeout=_CALL_S))
+    return await _ask_managers(
+        credentials, managers, lambda stub: stub.GetRole(request, timeout=_CALL_TIMEOUT_S)
+    )
 
 
 async def _ask_managers(
@@ -140,7 +142,7 @@ async def _is_taken_over(worker: Path, node_id: str) -> bool:
     async with _local_channel(worker) as channel:
         daemon = local_pb2_grpc.LocalStub(channel)
         try:
-            info = await _await_worker(daemon.GetInfo(local_pb2.GetInfoRequest(), timeout=_CALL_S))
+            info = await _await_worker(daemon.GetInfo(local_pb2.GetInfoRequest(), timeout=_CALL_TIMEOUT_S))
         except SwarmnetError:  # no worker is running
             return False
     return info.node_id == node_id

@@ -31,7 +31,7 @@ from swarmnet.manager.transitions.cluster_creation import FIRST_LOCK, ClusterOpt
 from swarmnet.manager.transitions.role_change import RoleChange, RoleChangeFile
 
 FIRST_LEAD_S: Final = 10.0
-_JOIN_S: Final = 10.0
+_JOIN_TIMEOUT_S: Final = 10.0
 _PAUSE_S: Final = 0.1
 
 
@@ -143,13 +143,13 @@ async def join_raft(enrolment: Enrolment, me: Member) -> Joined:
     # the list already includes this manager
     others = [each for each in enrolment.managers if each != me.address]
     request = raft_pb2.RaftJoinRequest(member=message_of(me), cluster_version=CURRENT)
-    deadline = asyncio.get_running_loop().time() + _JOIN_S
+    deadline = asyncio.get_running_loop().time() + _JOIN_TIMEOUT_S
     while True:
         try:
             answer = await ask_any(
                 others,
                 lambda address: node_channel(enrolment.identity, address),
-                lambda channel: raft_pb2_grpc.RaftStub(channel).Join(request, timeout=_JOIN_S),
+                lambda channel: raft_pb2_grpc.RaftStub(channel).Join(request, timeout=_JOIN_TIMEOUT_S),
             )
             break
         except Unavailable:

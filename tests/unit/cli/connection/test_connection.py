@@ -240,7 +240,7 @@ def test_keepalive_ends_a_stream_from_a_hung_manager(
 ) -> None:
     keep_grpc_timeout("grpc.http2.ping_timeout_ms")
     keep_grpc_timeout("grpc.keepalive_timeout_ms")
-    monkeypatch.setattr("swarmnet.client.lockout._HANDSHAKE_S", 0.1)
+    monkeypatch.setattr("swarmnet.client.lockout._HANDSHAKE_TIMEOUT_S", 0.1)
     quickly = tuple((name, ms // 10) for name, ms in channels._KEEPALIVE)
     monkeypatch.setattr(channels, "_KEEPALIVE", quickly)
     authority = Authority()

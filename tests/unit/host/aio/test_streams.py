@@ -52,7 +52,7 @@ async def _flood(call: Any) -> None:
 async def test_late_write_does_not_hide_the_status(
     channel: Any, name: str, code: grpc.StatusCode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "STATUS_WAIT_S", TIMEOUT_S)
+    monkeypatch.setattr(streams, "STATUS_TIMEOUT_S", TIMEOUT_S)
     for _ in range(50):
         call = preserve_status(channel.stream_stream(f"/made.up/{name}")())
         writing = asyncio.create_task(_flood(call))
@@ -66,7 +66,7 @@ async def test_late_write_does_not_hide_the_status(
 async def test_failed_writer_does_not_wait_forever_for_the_status(
     channel: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "STATUS_WAIT_S", 0.01)
+    monkeypatch.setattr(streams, "STATUS_TIMEOUT_S", 0.01)
     call = preserve_status(channel.stream_stream("/made.up/_end")())
     async with asyncio.timeout(TIMEOUT_S):
         await _flood(call)

@@ -127,7 +127,7 @@ async def test_token_is_not_sent_to_a_server_with_a_wrong_root(
 ) -> None:
     manager.shown_root, error, says = NOT_THE_ROOT[answer]
     if manager.shown_root is None:
-        monkeypatch.setattr(enrol_module, "CALL_S", 0.5)
+        monkeypatch.setattr(enrol_module, "CALL_TIMEOUT_S", 0.5)
     with pytest.raises(error, match=says) as caught:
         await join(GENUINE.token, manager.bootstrap)
     assert manager.tokens_seen == []
@@ -176,7 +176,7 @@ async def test_join_fails_quickly_on_a_port_without_a_manager(
     behaviour: Any, join: Join, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if behaviour is _stays_silent:
-        monkeypatch.setattr(enrol_module, "CONNECT_S", 0.5)
+        monkeypatch.setattr(enrol_module, "CONNECT_TIMEOUT_S", 0.5)
     server = await asyncio.start_server(behaviour, "127.0.0.1", 0)
     async with server:
         with pytest.raises(Unavailable, match="cannot reach a manager at 127"):

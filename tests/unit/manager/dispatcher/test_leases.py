@@ -242,7 +242,7 @@ async def test_refusal_of_a_fixed_address_names_its_service(scene: Scene) -> Non
 
 
 async def test_unanswered_recall_keeps_the_address(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attachments, "_RECALL_S", 0.05)
+    monkeypatch.setattr(attachments, "_RECALL_TIMEOUT_S", 0.05)
     await scene.attach(retained=True)
     with pytest.raises(AlreadyExists, match=r"10\.0\.2\.2 is already in use on network open"):
         await scene.attach(W2, "10.0.2.2")

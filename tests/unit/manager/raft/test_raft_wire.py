@@ -430,7 +430,7 @@ async def wait_for_absence(other: Member, wanted: Absence) -> None:
 async def test_reason_for_a_peers_absence_is_classified(monkeypatch: pytest.MonkeyPatch) -> None:
     await wait_for_absence(member(PEER, free_port()), Absence.STOPPED)
     with silent_address() as address, monkeypatch.context() as patch:
-        patch.setattr("swarmnet.manager.raft.transport.link.CONNECT_S", 0.1)
+        patch.setattr("swarmnet.manager.raft.transport.link.CONNECT_TIMEOUT_S", 0.1)
         await wait_for_absence(Member(PEER, address, address), Absence.SILENT)
     async with wire_of(UNTRUSTED) as (outsider, _):
         await wait_for_absence(Member(PEER, "", outsider.me.raft_address), Absence.UNTRUSTED)

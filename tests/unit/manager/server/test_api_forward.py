@@ -230,7 +230,7 @@ async def test_refusing_an_expired_call_cancels_it() -> None:
 async def test_call_without_a_leader_fails_with_no_leader(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(forward, "LEADER_WAIT_S", 0.1)
+    monkeypatch.setattr(forward, "LEADER_TIMEOUT_S", 0.1)
     async with node_channel(AS_MANAGER, f"127.0.0.1:{free_port()}") as nowhere:
         for channel in (None, nowhere):
             pair.follower.channel = channel

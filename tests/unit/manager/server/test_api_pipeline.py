@@ -174,7 +174,7 @@ async def test_a_worker_gets_no_stream(listeners: Listeners, swarm: MadeUpSwarm)
 async def test_refused_stream_gets_its_error_without_sending(
     listeners: Listeners, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(interceptor, "_FIRST_MESSAGE_S", 0.01)
+    monkeypatch.setattr(interceptor, "_FIRST_MESSAGE_TIMEOUT_S", 0.01)
     async with node_channel(AS_WORKER, listeners.nodes) as channel:
         code, error = await Stream(channel).ends_with()
     assert code is grpc.StatusCode.PERMISSION_DENIED

@@ -81,7 +81,7 @@ async def test_failed_write_raises_the_condition_until_writes_work(config, monke
 
 async def test_stalled_write_raises_the_condition_until_it_returns(config, monkeypatch):
     thaw = threading.Event()
-    monkeypatch.setattr(stalls, "STALL_S", 0.05)
+    monkeypatch.setattr(stalls, "STALL_TIMEOUT_S", 0.05)
     monkeypatch.setattr(stalls, "SAMPLE_S", 0.01)
     monkeypatch.setattr(os, "fdatasync", lambda _: thaw.wait(TIMEOUT_S))
     async with watching(config) as (health, until):

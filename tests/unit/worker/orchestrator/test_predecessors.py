@@ -88,7 +88,7 @@ async def test_leaving_waits_for_tasks_with_data_and_reports_no_end(bench):
 
 
 async def test_leaving_is_not_confirmed_if_a_task_does_not_stop(bench, monkeypatch):
-    monkeypatch.setattr(agent, "_STOP_MARGIN_S", 0.01)
+    monkeypatch.setattr(agent, "_STOP_TIMEOUT_S", 0.01)
     stuck = database(OLD)
     stuck.task.spec.stop_grace_period.FromSeconds(0)
     await bench.after(assigned(stuck))

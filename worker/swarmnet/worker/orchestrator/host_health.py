@@ -72,7 +72,7 @@ class _EngineRoot:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.low: dict[Cause, str] = {}
-        self._thread = DiskThread(folder, stalls.STALL_S)
+        self._thread = DiskThread(folder, stalls.STALL_TIMEOUT_S)
 
     async def probe(self, *, writes: bool, recovering: bool) -> Fault | None:
         """Update `low`, and return the disk's fault, if any."""
@@ -95,7 +95,7 @@ class ProbedHealth(HostHealth):
 
     def __init__(self, config: Config, changed: Callable[[], None]) -> None:
         self._config, self._changed = config, changed
-        self._thread = DiskThread(config.state_dir, stalls.STALL_S)
+        self._thread = DiskThread(config.state_dir, stalls.STALL_TIMEOUT_S)
         self._needs_shims = not (config.docker_host or config.network_only)
         self._probing = asyncio.Lock()
         self._checked = -math.inf, ""

@@ -43,7 +43,7 @@ async def wait_for_disk_work(work: Awaitable[T], *folders: Path) -> T:
 
     async def probe() -> None:
         for folder in folders:
-            await DiskThread(folder, stalls.STALL_S).run(partial(_touch, folder))
+            await DiskThread(folder, stalls.STALL_TIMEOUT_S).run(partial(_touch, folder))
 
     return await wait_unless_stalled(work, probe, f"the disk of {' or '.join(map(str, folders))}")
 

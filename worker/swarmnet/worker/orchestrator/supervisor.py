@@ -39,7 +39,7 @@ from swarmnet.worker.orchestrator.task_spec import ImageUser, TaskSpec
 from swarmnet.worker.system.threads import Threads
 
 log = structlog.get_logger()
-_STUCK_START_S: Final = 15.0
+_START_TIMEOUT_S: Final = 15.0
 """How long a stopped task waits for the creation of its files, for example on an unresponsive disk."""
 _TICK_S: Final = 1.0
 """The unit of the limits below. Counting ticks excuses the time in which the worker itself did not run."""
@@ -309,7 +309,7 @@ class Supervisor:
             case Work.START:
                 run.report(await _kill_on_error(run, self._start(run)))
             case Work.ABANDON_IF_STUCK:
-                await asyncio.sleep(_STUCK_START_S)
+                await asyncio.sleep(_START_TIMEOUT_S)
                 run.report(Exited(TaskStatus()))
             case Work.DETECT_STALL if not run.is_mesh:
                 run.report(HostFault(await self._wait_for_stall(run)))
@@ -361,7 +361,7 @@ class Supervisor:
         if run.is_mesh or run.life.goal is not Goal.RUN:
             return result
         with suppress(TimeoutError):
-            async with asyncio.timeout(_STUCK_START_S):
+            async with asyncio.timeout(_START_TIMEOUT_S):
                 await run.backend.undo_start(run.task_id)
         if (fault := await self._health.check()) and not self._is_spared(run):
             result.message, result.host_fault = f"{result.message}; {blame_host(fault)}", True

@@ -15,7 +15,7 @@ from swarmnet.core.errors import Cause, FailedPrecondition, SwarmnetError
 from swarmnet.core.limits import BOOTSTRAP_PORT
 from swarmnet.core.text import hostport
 
-_REPORT_S: Final = 15.0
+_REPORT_TIMEOUT_S: Final = 15.0
 _POLL_S: Final = 0.05
 
 with_worker_option = click.option(
@@ -126,7 +126,7 @@ def _await_pairing(local: Session, worker_id: str, manager_id: str) -> None:
 
 def _wait_for_report(local: Session, worker_id: str, manager_id: str) -> str:
     """Wait until the swarm knows that the two nodes share a host. Return why not, or an empty string."""
-    deadline, request = time.monotonic() + _REPORT_S, control_pb2.GetRequest(ref=worker_id)
+    deadline, request = time.monotonic() + _REPORT_TIMEOUT_S, control_pb2.GetRequest(ref=worker_id)
     try:
         while local.manager.GetNode(request).node.host_manager_id != manager_id:
             if time.monotonic() > deadline:

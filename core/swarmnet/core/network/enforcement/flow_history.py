@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import flows_pb2
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.enforcement.ruleset import FLOW_TIMEOUT_S
+from swarmnet.core.network.enforcement.ruleset import FLOW_LIFETIME_S
 
 MAX_KEPT: Final = 8192
 
@@ -92,7 +92,7 @@ class FlowHistory:
         self.totals = {
             key: total
             for key, total in self.totals.items()
-            if key.verdict == flows_pb2.VERDICT_WOULD_DENY or total[1] > now - FLOW_TIMEOUT_S
+            if key.verdict == flows_pb2.VERDICT_WOULD_DENY or total[1] > now - FLOW_LIFETIME_S
         }
         if len(self.totals) <= MAX_KEPT:
             return

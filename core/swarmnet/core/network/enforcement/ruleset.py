@@ -40,7 +40,7 @@ REFUSED: Final = "refused"
 SKIPPED: Final = "skipped"
 """The counter of packets whose flow did not fit into its set."""
 MAX_FLOWS: Final = 4096
-FLOW_TIMEOUT_S: Final = 24 * 3600
+FLOW_LIFETIME_S: Final = 24 * 3600
 
 _UDP_SETS: Final = {"sent": "timeout 2h; gc-interval 1m", "overflow": "timeout 30s; gc-interval 5s"}
 """A local endpoint's sets of UDP requests. They are its own, so that no other endpoint can fill them."""
@@ -150,7 +150,7 @@ def reset() -> Iterator[str]:
         yield from (f"add {kind} {_TABLE} {name} {{ type {type_}; }}", f"flush {kind} {_TABLE} {name}")
     for name in (*VERDICTS, REFUSED):
         type_ = "mark . classid" if name == REFUSED else _FLOW_TYPE
-        yield _dynamic_set(name, type_, MAX_FLOWS, f"timeout {FLOW_TIMEOUT_S}s; gc-interval 1m")
+        yield _dynamic_set(name, type_, MAX_FLOWS, f"timeout {FLOW_LIFETIME_S}s; gc-interval 1m")
     for name, type_ in _OTHER_UDP_SETS.items():
         yield _dynamic_set(name, type_, _MAX_UDP_FLOWS, _UDP_SETS["sent"])
     yield from (f"add counter {_TABLE} {name}" for name in (*VERDICTS, SKIPPED))

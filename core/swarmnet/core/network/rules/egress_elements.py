@@ -38,7 +38,7 @@ FLOW_SETS: Final = {
 SKIPPED: Final = "skipped"
 """The set that counts the packets whose flow did not fit."""
 MAX_FLOWS: Final = 4096
-FLOW_TIMEOUT_S: Final = 21 * 24 * 3600
+FLOW_LIFETIME_S: Final = 21 * 24 * 3600
 _MAX_LISTED: Final = 8192
 _MIN_NAMES_OF_FLOW: Final = 16
 """The names at the addresses of one reading share the first limit, but each flow gets at least the second."""
@@ -187,7 +187,7 @@ class EgressTable:
         yield f"add table {_TABLE}"
         for name in (*FLOW_SETS, SKIPPED):
             key = "nf_proto" if name == SKIPPED else f"ipv{name[-1]}_addr . inet_proto . inet_service"
-            options = f"flags dynamic,timeout; size {MAX_FLOWS}; timeout {FLOW_TIMEOUT_S}s; gc-interval 1h"
+            options = f"flags dynamic,timeout; size {MAX_FLOWS}; timeout {FLOW_LIFETIME_S}s; gc-interval 1h"
             yield f"add set {_TABLE} {name} {{ type {key}; {options}; }}"
         yield from (f"add set {_TABLE} {name} {{ type ipv{name[-1]}_addr; }}" for name in self._named_sets())
         elements = defaultdict(list)

@@ -23,8 +23,8 @@ from swarmnet.manager.control.node_queries.progress import AppliedProgress, Kern
 from swarmnet.manager.slices import in_slices
 from swarmnet.manager.specs import lookup
 
-_POLICY_ANSWER_S: Final = NODE_QUERY_TIMEOUT_S + 1.5
-_LAST_ANSWER_S: Final = 1.0
+_POLICY_TIMEOUT_S: Final = NODE_QUERY_TIMEOUT_S + 1.5
+_LAST_ANSWER_TIMEOUT_S: Final = 1.0
 """Both limit the wait for the answers to the last questions."""
 _ROUND_S: Final = 1.0
 """The longest time for which a node that does not answer delays the next question to the others."""
@@ -53,7 +53,7 @@ class ConfirmationHandlers(HandlerGroup):
         progress = AppliedProgress(state, scope, node_ids)
         async for node_id in in_slices(node_ids):
             progress.read_endpoints(node_id)
-        limit_s = wait_s + _LAST_ANSWER_S
+        limit_s = wait_s + _LAST_ANSWER_TIMEOUT_S
         # A call that is repeated after a change of leader has less time left than its request says.
         if context is not None and (remaining_s := context.time_remaining()) is not None:
             limit_s = min(limit_s, max(remaining_s - _RESPONSE_S, remaining_s / 2))
@@ -68,7 +68,7 @@ class ConfirmationHandlers(HandlerGroup):
         state = self._store.state
         scope = _policy_scope(state, request)
         progress = KernelProgress(state, scope, _nodes_concerned(state, scope))
-        await self._ask_until_confirmed(progress, POLICY_WAIT_S, POLICY_WAIT_S + _POLICY_ANSWER_S)
+        await self._ask_until_confirmed(progress, POLICY_WAIT_S, POLICY_WAIT_S + _POLICY_TIMEOUT_S)
         return control.ConfirmPolicyResponse(unconfirmed=progress.unconfirmed())
 
     async def _ask_until_confirmed(self, progress: KernelProgress, ask_for_s: float, limit_s: float) -> None:

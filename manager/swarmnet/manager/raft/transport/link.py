@@ -21,7 +21,7 @@ from swarmnet.manager.raft.transport.trust import Judge, check_trust
 
 log = structlog.get_logger()
 
-CONNECT_S: Final = 3.0
+CONNECT_TIMEOUT_S: Final = 3.0
 _RETRY_S: Final = (0.05, 1.0)
 _BATCH_BYTES: Final = 2 * 1024 * 1024
 """The size of one frame. The message that reaches it is still added."""
@@ -211,14 +211,14 @@ class Link:
             connection = await _connect(target, self._context(), self)
         except (OSError, TimeoutError) as error:
             self.absence = absence_of(error)
-            return str(error) or f"no answer within {CONNECT_S} s"
+            return str(error) or f"no answer within {CONNECT_TIMEOUT_S} s"
         await asyncio.wait(
-            (self._answered, self._ended), timeout=CONNECT_S, return_when=asyncio.FIRST_COMPLETED
+            (self._answered, self._ended), timeout=CONNECT_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
         )
         if self._answered.done():
             self._up(target)
         elif not self._ended.done():
-            connection.abort(f"no answer within {CONNECT_S} s")
+            connection.abort(f"no answer within {CONNECT_TIMEOUT_S} s")
         reason = await asyncio.shield(self._ended)
         self.absence = Absence.REFUSES if self._refused else Absence.UNKNOWN
         return reason
@@ -255,7 +255,7 @@ class _NullHandler:
 
 async def _connect(member: Member, context: ssl.SSLContext, handler: Link | _NullHandler) -> Connection:
     host, port = host_and_port(member.raft_address)
-    async with asyncio.timeout(CONNECT_S):
+    async with asyncio.timeout(CONNECT_TIMEOUT_S):
         _, connection = await asyncio.get_running_loop().create_connection(
             lambda: Connection(handler), host, port, ssl=context, server_hostname=member.node_id
         )

@@ -15,7 +15,7 @@ from swarmnet.manager.raft.transport.connection import Connection, Handler
 
 log = structlog.get_logger()
 
-HANDSHAKE_S: Final = 3.0
+HANDSHAKE_TIMEOUT_S: Final = 3.0
 _MAX_HANDSHAKES: Final = 64
 """The limit of concurrent handshakes. Further connections are closed."""
 _MAX_PER_ADDRESS: Final = 16
@@ -88,7 +88,7 @@ class Listener:
                 lambda: Connection(self._handler),
                 accepted,
                 ssl=self._context(),
-                ssl_handshake_timeout=HANDSHAKE_S,
+                ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
             )
         except (OSError, TimeoutError) as error:
             self._refused["UNAUTHENTICATED"] += 1

@@ -58,7 +58,7 @@ async def test_the_record_outlives_the_process_and_the_network_but_not_the_node_
 async def test_a_stalled_disk_stops_no_rotation(tmp_path, monkeypatch):
     thaw = threading.Event()
     monkeypatch.setattr("swarmnet.host.system.stalls.SAMPLE_S", 0.01)
-    monkeypatch.setattr("swarmnet.host.aio.disk_thread._PATIENCE_S", 0.02)
+    monkeypatch.setattr("swarmnet.host.aio.disk_thread._TIMEOUT_S", 0.02)
     monkeypatch.setattr("os.fsync", lambda _: thaw.wait(TIMEOUT_S))
     record = RetiredEpochs(tmp_path / "retired")
     for offered in (keys("7c"), keys("8c")):

@@ -180,7 +180,7 @@ async def test_tail_returns_the_last_lines(engine: FakeEngine, client: Logs) -> 
 async def test_idle_response_is_closed(
     engine: FakeEngine, client: Logs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logs, "_IDLE_S", 0.01)
+    monkeypatch.setattr(logs, "_IDLE_TIMEOUT_S", 0.01)
     engine.endless = ((START + n, frame(START + n, b"x\n")) for n in count())
     reader = Reader(client)
     first = await reader.ask()

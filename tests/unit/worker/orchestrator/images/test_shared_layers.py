@@ -260,7 +260,7 @@ async def test_removal_on_a_stalled_disk_fails(store: ImageStore, monkeypatch) -
     thawed = threading.Event()
     for name in "rename", "utime":
         monkeypatch.setattr(os, name, lambda *_: thawed.wait())
-    for module, name in (slow_work, "_PAUSE_S"), (stalls, "STALL_S"), (stalls, "SAMPLE_S"):
+    for module, name in (slow_work, "_PAUSE_S"), (stalls, "STALL_TIMEOUT_S"), (stalls, "SAMPLE_S"):
         monkeypatch.setattr(module, name, 0.01)
     with pytest.raises(FailedPrecondition, match="has stalled"):
         await ImageService(store, AsyncMock()).manage(ImagesQuestion(remove="app"))

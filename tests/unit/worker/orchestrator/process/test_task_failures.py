@@ -163,7 +163,7 @@ class Disk:
 async def test_hanging_start_is_abandoned_when_task_is_removed(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("swarmnet.worker.orchestrator.supervisor._STUCK_START_S", 0.1)
+    monkeypatch.setattr("swarmnet.worker.orchestrator.supervisor._START_TIMEOUT_S", 0.1)
     disk, went_on = Disk(), tmp_path.parent / "went-on"
     monkeypatch.setattr(bench.backend, "_start_shim", disk.slowed(bench.backend._start_shim))
     bench.start("touch", str(went_on), grace_s=0)

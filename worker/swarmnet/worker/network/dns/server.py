@@ -30,7 +30,7 @@ _Cache: TypeAlias = dict[bytes, Iterator[bytes]]
 
 LIMITS: Final = ("rate", "buffer", "connections", "pending", "queue", "upstream")
 MAX_CONNECTIONS = 128
-_IDLE_S: Final = TIMEOUT_S + 1
+_IDLE_TIMEOUT_S: Final = TIMEOUT_S + 1
 _WINDOW_S: Final = 0.02
 _BUDGET = 400
 """The work that a sandbox may cause in one window. An answer from the cache, or _UNIT_S of work, costs 1."""
@@ -227,7 +227,7 @@ class Server:
             each.active = False
         self._sweeping = bool(self.connections)
         if self._sweeping:
-            self.poller.call_later(_IDLE_S, self._close_idle)
+            self.poller.call_later(_IDLE_TIMEOUT_S, self._close_idle)
 
     def _on_limit(self, limit: str, count: int = 1) -> None:
         self._limit_hits[limit] += count

@@ -23,7 +23,7 @@ MAX_FORMER_NETWORKS: Final = 256
 _MAX_ANSWERED: Final = 10_000
 """Keeps an answer with the longest names within gRPC's message limit."""
 _SAVE_COUNTS_S: Final = 600
-_CLOSE_S: Final = 5
+_CLOSE_TIMEOUT_S: Final = 5
 
 
 class FlowArchive:
@@ -134,7 +134,7 @@ class FlowArchive:
         self._check_writes()
         for scope in self._failed | self._unsaved.keys():
             self._save(scope)
-        wait(self._writes.values(), _CLOSE_S)
+        wait(self._writes.values(), _CLOSE_TIMEOUT_S)
 
     def _path(self, scope: str) -> Path:
         return self._folder / Path(f"{scope}.json").name

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarmnet.core.network.rules.egress_elements import (
+    FLOW_LIFETIME_S,
     FLOW_SETS,
-    FLOW_TIMEOUT_S,
     SKIPPED,
     TABLE_NAME,
     Counted,
@@ -38,5 +38,5 @@ def _read(netlink: Netlink, flows: NftSet) -> Iterator[tuple[bytes, tuple[int, f
     for element in (attributes(memoryview(each)) for each in flows.elements(netlink)):
         if _EXPRESSION in element and _EXPIRATION in element:
             counter = attributes(attributes(element[_EXPRESSION])[_EXPRESSION_DATA])
-            age_s = FLOW_TIMEOUT_S - int.from_bytes(element[_EXPIRATION], "big") / 1000
+            age_s = FLOW_LIFETIME_S - int.from_bytes(element[_EXPIRATION], "big") / 1000
             yield bytes(element[_KEY][4:]), (int.from_bytes(counter[_PACKETS], "big"), time.time() - age_s)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from swarmnet.api.v1 import flows_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.enforcement.ruleset import (
-    FLOW_TIMEOUT_S,
+    FLOW_LIFETIME_S,
     MAX_FLOWS,
     REFUSED,
     TABLE_NAME,
@@ -106,7 +106,7 @@ def _decode(body: memoryview) -> Iterator[_Record]:
     for _, start, end in walk(elements):
         key, expires_ms, counter = _READ_ELEMENT(elements[start:end])
         if counter:
-            age_s = FLOW_TIMEOUT_S - int.from_bytes(expires_ms, "big") / 1000
+            age_s = FLOW_LIFETIME_S - int.from_bytes(expires_ms, "big") / 1000
             yield _Record(age_s, key[4:], _packets(attributes(counter)[_EXPRESSION_DATA]))
 
 

@@ -31,7 +31,7 @@ from swarmnet.worker.orchestrator.docker.frames import read_lines
 from swarmnet.worker.orchestrator.docker.log_limits import LogLimit, read_limit
 from swarmnet.worker.system.threads import Threads
 
-_IDLE_S: Final = 10.0
+_IDLE_TIMEOUT_S: Final = 10.0
 """How long a response stays open for the next request."""
 _QUIET_S: Final = 0.05
 """How long to wait for new lines in a followed log. A reader this far behind has caught up."""
@@ -147,7 +147,7 @@ class Logs:
         return log
 
     def _keep(self, cursor: _Cursor, log: _Log) -> None:
-        idle = asyncio.get_running_loop().call_later(_IDLE_S, self._drop, cursor, log)
+        idle = asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self._drop, cursor, log)
         self._open.setdefault(cursor, {})[log] = idle
 
     def _drop(self, cursor: _Cursor, log: _Log) -> None:

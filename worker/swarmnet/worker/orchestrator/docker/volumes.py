@@ -21,7 +21,7 @@ from swarmnet.worker.orchestrator.docker.labels import TASK_LABEL, WORKER_LABEL
 from swarmnet.worker.orchestrator.slow_work import wait_unless_stalled
 
 _TIMEOUT_S: Final = 5.0
-_SILENT_S: Final = 15.0
+_SILENCE_TIMEOUT_S: Final = 15.0
 _RETRY_S: Final = 1.0
 _ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 _NAME_LENGTH: Final = 255
@@ -120,7 +120,7 @@ class EngineVolumes:
         return next((_backing_of(each) for each in volumes if each["Name"] == name), None)
 
     async def _ping(self) -> None:
-        await asyncio.wait_for(self._engine.version(), _SILENT_S)
+        await asyncio.wait_for(self._engine.version(), _SILENCE_TIMEOUT_S)
 
     def _is_foreign(self, volume: dict[str, Any]) -> bool:
         return _labels(volume).get(WORKER_LABEL) != self._owner

@@ -29,7 +29,7 @@ log = structlog.get_logger()
 _TIMEOUT_S: Final = 10.0
 """How long to wait for the fork server before assuming that it is stopped or starved."""
 _PID_BYTES: Final = 16
-KILL_MARGIN_S: Final = 5.0
+KILL_TIMEOUT_S: Final = 5.0
 """Time past the grace period after which a shim is killed together with its task."""
 
 

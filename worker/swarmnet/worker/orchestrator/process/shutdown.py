@@ -59,7 +59,7 @@ async def _stop(task: TaskDirectory) -> None:
     with suppress(OSError):
         task.mark_interrupted()
     try:
-        async with asyncio.timeout(task.saved_spec().grace_s + shims.KILL_MARGIN_S):
+        async with asyncio.timeout(task.saved_spec().grace_s + shims.KILL_TIMEOUT_S):
             await _terminate(task)
     except TimeoutError:
         log.warning("task did not stop within its grace period; killing it", task=task.task_id)

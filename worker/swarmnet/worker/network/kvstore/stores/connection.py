@@ -15,10 +15,15 @@ from swarmnet.worker.network.kvstore.stores.address import StoreAddress
 from swarmnet.worker.network.kvstore.stores.credentials import Credentials
 from swarmnet.worker.network.kvstore.stores.probe import Server, find_server
 from swarmnet.worker.network.kvstore.stores.refusals import NO_RESTART
-from swarmnet.worker.network.kvstore.stores.store import CALL_S, outcome_unknown, timed_out, unreachable
+from swarmnet.worker.network.kvstore.stores.store import (
+    CALL_TIMEOUT_S,
+    outcome_unknown,
+    timed_out,
+    unreachable,
+)
 
 CHECK_S: Final = 2.0
-"""How often a watch asks its server for a sign of life. With CALL_S, this must stay well below a lease."""
+"""How often a watch asks for a sign of life. With CALL_TIMEOUT_S, this must stay well below a lease."""
 
 
 class Connection(ABC):
@@ -54,21 +59,21 @@ class Connection(ABC):
 
     @asynccontextmanager
     async def request(self, *, changes: bool = False, wait_s: float | None = 0) -> AsyncIterator[None]:
-        """Limit a request to CALL_S plus `wait_s`, unless that is None. Discard the connection if it fails.
+        """Limit a request to CALL_TIMEOUT_S plus `wait_s`, unless None. Discard the connection if it fails.
 
         Set `changes` for a write, whose outcome is unknown without an answer.
         """
         if self.failure is not None:
             raise copy(self.failure)
         try:
-            async with asyncio.timeout(None if wait_s is None else CALL_S + wait_s) as wait:
+            async with asyncio.timeout(None if wait_s is None else CALL_TIMEOUT_S + wait_s) as wait:
                 self._waits.add(wait)
                 try:
                     yield
                 finally:
                     self._waits.remove(wait)
         except TimeoutError:
-            failure = self.discard(timed_out(str(self.address), CALL_S))
+            failure = self.discard(timed_out(str(self.address), CALL_TIMEOUT_S))
             raise (outcome_unknown(str(self.address)) if changes else copy(failure)) from None
         except OutcomeUnknown:
             self.discard(self.broken("it did not confirm a change"))
@@ -135,7 +140,7 @@ class Connector(Generic[C]):
             credentials = await asyncio.to_thread(self._address.load_credentials)
         except InvalidArgument as error:  # it may be half-written, so callers should retry
             raise Unavailable(error.message, hint=f"{error.hint} {NO_RESTART}") from None
-        server = await find_server(self._address, self._servers, credentials.tls, CALL_S)
+        server = await find_server(self._address, self._servers, credentials.tls, CALL_TIMEOUT_S)
         self._servers.remove(server.name)
         self._servers.append(server.name)
         self._connection = connection = self._make(self._address, server, credentials)

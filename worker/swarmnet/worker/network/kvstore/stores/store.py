@@ -1,9 +1,9 @@
 """The interface of a cluster store client: get, compare-and-swap, watch and lease.
 
 Keys are paths without outer slashes ("swarmnet/1/networks"), and values are limited by MAX_VALUE_BYTES. Every
-write is a compare-and-swap. Each request to a server ends within CALL_S. A call raises Unavailable if the
-store is unreachable or rejects the client, and OutcomeUnknown if a write was sent but not confirmed. Leases
-outlast both errors. `connection` has the rule by which all clients recover.
+write is a compare-and-swap. Each request to a server ends within CALL_TIMEOUT_S. A call raises Unavailable if
+the store is unreachable or rejects the client, and OutcomeUnknown if a write was sent but not confirmed.
+Leases outlast both errors. `connection` has the rule by which all clients recover.
 """
 
 from collections.abc import AsyncGenerator, Iterable, Mapping
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol
 from swarmnet.core.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted, Unavailable
 from swarmnet.core.text import hostport
 
-CALL_S: Final = 5.0
+CALL_TIMEOUT_S: Final = 5.0
 ABSENT: Final = 0
 """The version of a key that does not exist."""
 MAX_VALUE_BYTES: Final = {"etcd": 500_000, "zk": 500_000, "consul": 390_000}

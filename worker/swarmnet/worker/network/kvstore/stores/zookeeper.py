@@ -45,7 +45,7 @@ from swarmnet.worker.network.kvstore.stores.credentials import Credentials
 from swarmnet.worker.network.kvstore.stores.probe import Server
 from swarmnet.worker.network.kvstore.stores.store import (
     ABSENT,
-    CALL_S,
+    CALL_TIMEOUT_S,
     Entry,
     WatchUpdate,
     check_size,
@@ -211,7 +211,7 @@ class _Session(Connection):
         self._attempts = 0
         if not final:
             self._cut()  # before kazoo can tell the server to end the session
-        giving_up = self._loop.call_later(CALL_S, self._cut)
+        giving_up = self._loop.call_later(CALL_TIMEOUT_S, self._cut)
         await asyncio.to_thread(_drop, self._client)
         giving_up.cancel()
 
@@ -358,7 +358,7 @@ class _Session(Connection):
             self.call_in_loop(self.discard, self.broken("the server closed the connection"))
             raise ConnectionAbortedError
         self._attempts -= 1
-        opened = socket.create_connection((self.server.ip, self.server.port), CALL_S)
+        opened = socket.create_connection((self.server.ip, self.server.port), CALL_TIMEOUT_S)
         opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if (tls := self.credentials.tls) is not None:
             opened = tls.context.wrap_socket(opened, server_hostname=self.server.host)
