@@ -102,7 +102,7 @@ def create_task(state_dir, *folders):
 def test_result_of_the_first_task_survives(tmp_path, power, monkeypatch):
     task = create_task(tmp_path)
     with monkeypatch.context() as patch:  # the shim cannot read its spec, and ends the task
-        for name in ("signal.pthread_sigmask", "os.umask", "os.chdir", "os.set_inheritable", "os._exit"):
+        for name in ("_signal.pthread_sigmask", "os.umask", "os.chdir", "os.set_inheritable", "os._exit"):
             patch.setattr(name, lambda *_: None)
         patch.setattr(shim, "Spec", Mock(side_effect=ValueError))
         shim.main(str(task.path), -1, -1)
