@@ -12,7 +12,7 @@ from typing import Any
 import grpc.aio
 import pytest
 from tests.support.ports import free_port, silent_address
-from tests.support.timeouts import TIMEOUT_S
+from tests.support.timeouts import SCALE, TIMEOUT_S
 from tests.support.waiting import until
 from tests.unit.manager_listeners import AS_CLIENT, AS_WORKER, Listeners, MadeUpSwarm, open_listeners
 
@@ -397,7 +397,7 @@ async def test_default_deadline_outlasts_a_requested_wait(timeout: Any, deadline
 def test_a_prune_waits_long_for_its_result_but_not_for_a_manager(timeout_s, work_s) -> None:
     class Blocking(BlockingClient):
         def _attempt(self, retry: tries.RetryState) -> bytes:
-            assert retry.work_s == work_s
+            assert retry.work_s == SCALE * work_s
             assert retry.ends_at <= time.monotonic() + 10
             return b""
 
