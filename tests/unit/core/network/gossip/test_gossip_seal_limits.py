@@ -96,10 +96,13 @@ def test_request_may_name_a_sender_of_64_characters():
 
 
 def test_sync_needs_a_voucher_and_a_way_to_verify_it():
-    b = node("b", vouched=Verifier().vouched)
-    b.voucher = b""
+    b = Sealer("b", 1, pair_key=pair_key("b"), vouched=Verifier().vouched)
+    b.set_epochs(scope_epochs(SCOPE, 1))
+    b.add_member("a", 1, pair_key("a").public)
     assert refusal(b.seal_request, SCOPE, b"", "a", CHALLENGE) is Refusal.UNVOUCHED
     assert refusal(b.open_request, request(node("a")), CHALLENGE) is Refusal.UNVOUCHED
+    without_voucher = request(node("a"))[: 2 + seal.OVERHEAD_BYTES]
+    assert refusal(node("b").open_request, without_voucher, CHALLENGE) is Refusal.UNVOUCHED
 
 
 def test_reply_needs_the_senders_pair_key():

@@ -88,9 +88,22 @@ def test_sender_of_invalid_signatures_is_refused_until_the_penalties_are_reset(k
     assert accepts("a")
 
 
+def test_missing_signature_or_key_does_not_count_against_the_sender():
+    """A member relays deltas before the receiver knows their owner, and has no voucher when it starts."""
+    owner = member("a")
+    receiver = member("b", owner.sign(ALIVE))
+    for _ in range(max(signatures.MAX_INVALID_RUMORS, signatures.MAX_INVALID_DELTAS)):
+        assert not receiver.accepts_rumor(ALIVE._replace(incarnation=6), "c")
+        assert not receiver.is_signed_by_owner("net", "a", b"delta", "c")
+        assert not receiver.is_signed_by_owner("net", "unknown", owner.sign_delta("net", b"delta"), "c")
+    assert receiver.accepts_rumor(owner.sign(ALIVE._replace(incarnation=6)), "c")
+    assert receiver.is_in_good_standing("c")
+
+
 def test_member_signs_only_with_a_vouched_key():
     unable = member("a", has_voucher=False)
     assert (unable.sign(ALIVE), unable.sign_delta("net", b"delta")) == (ALIVE, b"delta")
+    assert not unable.take_due()
 
 
 def test_member_announces_itself_once_for_each_change_of_its_keys():
