@@ -1,6 +1,5 @@
 """Tests of `swarmnet.lab` and of the `lab` commands that control daemons and inject faults."""
 
-import json
 import socket
 import subprocess
 import sys
@@ -14,7 +13,7 @@ import pytest
 from swarmnet.api.v1.control_pb2 import ListNodesRequest
 from swarmnet.cli.lab.demo.wire import in_namespace
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.lab import Lab, running
+from swarmnet.lab import running
 
 PORT, OTHER_PORT = 7000, 7001
 WAIT_S = 60
@@ -269,14 +268,6 @@ def test_commands_control_a_daemon(swarm):
     assert again.returncode == 1
     assert "cannot kill swarmnet-worker on m1: it is stopped" in again.stderr
     swarm.start("m1", daemon="worker")
-
-
-def test_description_from_an_older_release_still_works(lab, tmp_path):
-    fields = json.loads(lab.file.read_text())
-    del fields["layout"]
-    (tmp_path / "lab.json").write_text(json.dumps(fields))
-    Lab.load(tmp_path / "lab.json").disconnect("a")
-    assert cut_paths(lab) == {"a>b", "a>c", "b>a", "c>a"}
 
 
 def test_running_explains_a_failed_start_and_removes_its_lab(tmp_path):

@@ -201,7 +201,7 @@ def test_no_connection_is_missed_during_changes_and_restarts(task: Task, server:
 @nftables_only
 def test_rules_of_a_previous_release_are_replaced(task: Task, server: socket.socket) -> None:
     rule = f"ip daddr {WEB} dnat ip to numgen random mod 2 map {{ 0 : {TASKS[0]}, 1 : {TASKS[1]} }}"
-    chains = f"chain mark-earlier {{ }}; chain output {{ type nat hook output priority -100; {rule}; }};"
+    chains = f"chain mark-nat {{ }}; chain output {{ type nat hook output priority -100; {rule}; }};"
     task.inside(lambda: libnftables.run(f"table inet swarmnet {{ {chains} }}"))
     with task.connected() as client, server.accept()[0] as accepted:
         assert task.balancers.read(["t-1"]) == {}

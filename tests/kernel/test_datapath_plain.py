@@ -42,7 +42,7 @@ from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.entries import raw_mac
 from swarmnet.worker.network.netlink.netlink import Message
 from swarmnet.worker.network.overlay import classifiers
-from swarmnet.worker.network.overlay.classifiers import Direction, guard_port, port_is_guarded
+from swarmnet.worker.network.overlay.classifiers import Direction, port_is_guarded
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _DELETE_QDISC: Final = 37
@@ -243,23 +243,6 @@ def test_removed_port_filter_is_reinstalled(lab: Lab, pair: tuple[Host, Host]) -
         assert port_is_guarded(netlink, rt.list_links(netlink)[link].index, Direction.OUT)
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         assert exchange(a, b, task_ip(two)) == b"hello back"
-
-
-def test_port_filtered_by_a_previous_release_is_left_alone(lab: Lab, pair: tuple[Host, Host]) -> None:
-    one, _ = pair
-    task, network = sandbox_name("task11xxxxxx"), Namespaces(lab.directory / "w1" / "run" / "netns")
-    with closing(network):
-        netlink = one.here(lambda: network.netlink(network_name(NETWORK)))
-        before = rt.list_links(netlink)
-        port, vxlan = before[task].index, before[VXLAN].index
-        netlink.execute(Message(_DELETE_QDISC, struct.pack("=B3xiIII", 0, port, 0, 0xFFFFFFF1, 0)))
-        for index in (port, vxlan):
-            guard_port(netlink, index, Direction.IN)
-        assert one.run(one.datapath.reconcile()).sandboxes == {}
-        assert rt.list_links(netlink)[task].index == port
-        netlink.execute(Message(_DELETE_QDISC, struct.pack("=B3xiIII", 0, vxlan, 0, 0xFFFFFFF1, 0)))
-        assert one.run(one.datapath.reconcile()).sandboxes == {}
-        assert port_is_guarded(netlink, rt.list_links(netlink)[task].index, Direction.OUT)
 
 
 def test_restarted_worker_leaves_correct_state_unchanged(lab: Lab, pair: tuple[Host, Host]) -> None:

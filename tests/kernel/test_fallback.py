@@ -143,21 +143,21 @@ def test_without_steering_a_taken_port_fails_no_network(lab: Lab, monkeypatch: p
 
 
 @BOTH_VERSIONS
-@pytest.mark.parametrize("by_old_release", [False, True])
+@pytest.mark.parametrize("was_translated", [False, True])
 def test_fallback_works_on_a_host_that_published_its_port_before(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, by_old_release: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, was_translated: bool
 ) -> None:
-    """Release 0.4.0 translated the fallback's packets, and left a conntrack entry that they keep alive."""
+    """If the fallback's packets were once translated, they keep that conntrack entry alive."""
     with closing(Lab(tmp_path, version)) as lab:
         one, two = lab.host("w1"), lab.host("w2")
         wanted = publishing(one, two, HostPort("udp", ESP_IN_UDP_PORT, TASK_PORT), encrypted=True)
         with monkeypatch.context() as old:
-            if by_old_release:
+            if was_translated:
                 old.setattr(published_ports, "_fallback_packets", lambda *_: ())
             assert one.apply(wanted).unpublished == {}
         two.apply(with_fallback(publishing(two, one, encrypted=True), SENDING))
         with one.task_socket(task_id(one), family=socket.AF_INET6) as a, two.task_socket(task_id(two)) as b:
-            if by_old_release:
+            if was_translated:
                 b.sendto(b"taken", (task_ip(one), TASK_PORT))
                 assert a.recvfrom(1000)[1][1] == FALLBACK_SOURCE_PORT
                 one.restart()

@@ -32,9 +32,9 @@ from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD
 from swarmnet.core.network.firewall.model import RuleSet
-from swarmnet.core.network.nat.egress import egress_rules, is_input_from_sandboxes, isolation_rules
+from swarmnet.core.network.nat.egress import egress_rules, isolation_rules
 from swarmnet.core.network.nat.published_ports import PortForward, port_rules
-from swarmnet.core.network.nat.quotas import Reassembly, conntrack_quota, fragment_quota
+from swarmnet.core.network.nat.quotas import Reassembly, fragment_quota
 from swarmnet.worker.network.firewall.firewall import (
     Firewall,
     Iptables,
@@ -130,29 +130,7 @@ def test_unpublishing_the_last_port_removes_all_port_rules(host: Host) -> None:
     assert host.here(setting.read_text) == "0\n"
 
 
-def test_upgrade_replaces_the_untagged_rules_of_0_1_0(host: Host) -> None:
-    host.apply(publishing(host, HostPort("tcp", 8080, 80)))
-    ours, gateway = rules(host), host.datapath._gateway
-    for each in (gateway.firewall, host.datapath._ports.firewall):  # with the input rules that 0.1.0 had
-        had = (*each.rules.rules, *filter(is_input_from_sandboxes, each.rules.replaces))
-        host.run(Iptables(replace(each.rules, rules=had), "iptables").install())
-    for command in ("iptables", "ip6tables"):
-        untagged = re.sub(" -m comment --comment swarmnet-(egress|ports)", "", run(host, f"{command}-save"))
-        in_builtin_chains = untagged.replace("-A swarmnet-egress.input", "-A INPUT")
-        run(host, f"{command}-restore", stdin=re.sub(".*swarmnet-egress.input.*\n", "", in_builtin_chains))
-    assert any(each.startswith("-A INPUT") for each in rules(host))
-    transit = "-A FORWARD -i eth0 -o eth0 -m comment --comment sn-egress -j DROP"
-    run(host, "iptables", *transit.split())
-    host.restart()
-    host.run(host.datapath.prepare(store=()))
-    host.apply(publishing(host, HostPort("tcp", 8080, 80)))
-    assert sorted(rules(host)) == sorted(ours)
-
-
-def test_upgrade_moves_the_conntrack_quota_out_of_the_way_of_tunnel_packets(host: Host) -> None:
-    host.run(Iptables(conntrack_quota(["172.18.0.0/16"], 65536), "iptables").install())
-    assert "swarmnet-flows" in run(host, "iptables-save")
-    host.restart()
+def test_conntrack_quota_is_out_of_the_way_of_tunnel_packets(host: Host) -> None:
     host.run(host.datapath.prepare(store=()))
     assert "swarmnet-flows" not in run(host, "iptables-save")
     hooks = re.findall(r"type \w+ hook", run(host, "nft", "list", "table", "inet", "swarmnet-flows"))

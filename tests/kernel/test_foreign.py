@@ -222,16 +222,6 @@ def test_runtime_moves_and_names_the_interface(box: Box, is_moved_first: bool) -
     assert (box.repairs(), box.links("mtu")) == ({}, {"eth7": 1450})
 
 
-def test_sandbox_of_0_3_0_keeps_its_interfaces(box: Box) -> None:
-    egress, links = box.apply(BACK).egress, box.links()
-    mount = box.host.datapath.sandbox_namespace("box")
-    mount.with_suffix(".links").unlink()
-    mount.with_suffix(".lent").write_text('[0, true, true, "net1"]')
-    box.host.restart()
-    assert (box.apply(BACK).egress, box.links()) == (egress, links)
-    assert box.reaches("fd00:2::a00:209")
-
-
 def test_sandbox_follows_its_container_to_a_new_namespace(box: Box) -> None:
     box.apply(FRONT)
     box.start("again")

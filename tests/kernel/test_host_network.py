@@ -77,7 +77,6 @@ def test_replies_follow_source_routing(lab: Lab, monkeypatch: pytest.MonkeyPatch
     original = rules()
     host.run(host.datapath.reconcile())
     copied = rules()
-    run(host, "ip", "rule", "add", "to", "172.18.0.0/16", "lookup", "main", "protocol", "85")  # of 0.5.0
     host.restart()
     host.apply(wanted)
     assert (host.run(host.datapath.reconcile()).repairs, rules()) == ({}, copied)

@@ -274,7 +274,7 @@ def test_no_batch_reaches_a_module_that_is_built_into_the_kernel(default_hosts, 
 
 
 def test_a_restart_without_the_option_stops_batches_before_any_assignment(hosts):
-    """This is also the upgrade from 0.4.0. The SAs stay, so the connection loses nothing."""
+    """The SAs stay, so the connection loses nothing."""
     one, two = hosts
     connect(one, two)
     assert sends_batches(one, two)

@@ -1,7 +1,6 @@
 """The port filter's verdicts on real frames, in both linear and non-linear socket buffers."""
 
 import mmap
-import os
 import socket
 import struct
 from collections.abc import Iterator
@@ -15,16 +14,14 @@ from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, silent, t
 from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
-from swarmnet.core.network.datapath import ebpf
 from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import LOOPBACK, blocked_subnets
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.host.system import bpf
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
-from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, u32
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay import links
-from swarmnet.worker.network.overlay.classifiers import FD, Direction, attach, filters
+from swarmnet.worker.network.overlay.classifiers import Direction, filters
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _PACKET, _TX_RING = 263, 13
@@ -101,26 +98,6 @@ def test_task_cannot_spoof_its_source_on_egress(host: Host, in_pieces: bool) -> 
         assert silent(server)
         send(host, "eth1", datagram(own, gateway, mac_of(gateway)), in_pieces=in_pieces)
         assert server.recvfrom(100)[1][0] == own
-
-
-def test_upgrade_replaces_the_overlay_port_filter_in_place(host: Host) -> None:
-    """Tasks keep their interfaces, and therefore their connections."""
-    task = sandbox_name(task_id(host))
-    namespaces = Namespaces(host.datapath.sandbox_namespace(task_id(host)).parent)
-    with closing(namespaces):
-        netlink = host.here(lambda: namespaces.netlink(network_name(NETWORK)))
-        index = rt.list_links(netlink)[task].index
-        netlink.execute(Message(_DELETE_QDISC, struct.pack("=B3xiIII", 0, index, 0, 0xFFFFFFF1, 0)))
-        before = bpf.load(ebpf.legacy_program())
-        attach(netlink, index, Direction.OUT, u32(FD, before))
-        os.close(before)
-        host.restart()
-        with capture_logs() as logs:
-            assert host.apply(two_tasks_with_egress(host)).sandboxes == {}
-        assert [each for each in logs if each["event"] == "data path programmed"] == []
-        assert [bytes(each[_TAG]) for each in filters(netlink, index, Direction.OUT)] == [
-            bpf.tag(ebpf.program())
-        ]
 
 
 def test_upgrade_replaces_the_egress_port_filter(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -105,7 +105,7 @@ class Worker:
             if managers.is_up:
                 message = dispatcher.Assignment(cluster_version=Feature.LEASES.since)
                 for task in managers.granted.values():
-                    message.tasks.add(task=task)
+                    message.tasks.add(task=task, kind=dispatcher.TASK_KIND_LEASE)
                 host.saved = split_attachments(message).leases
                 self.attacher.assign(host.saved)
             if host.saved is None:

@@ -12,8 +12,8 @@ from tests.unit.worker.test_worker_local import Host
 
 from swarmnet.host.node.identity_files import IdentityFiles, Plain
 from swarmnet.host.system.files import sync_folder
-from swarmnet.worker.compat.legacy_pair_key import LegacyPairKeyFile
 from swarmnet.worker.network.ipsec.ledger import Ledger
+from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
 from swarmnet.worker.orchestrator.process import taskdir, volumes
 from swarmnet.worker.orchestrator.shim import shim
 from swarmnet.worker.session.addresses import KnownManagers
@@ -81,7 +81,7 @@ def test_key_and_ledger_of_an_older_release_do_not_return(tmp_path, power):
     old = {"datapath/ledger.json": b"{}", "certificates/pair.key": b"k"}
     write_tree(state := tmp_path / "state", {"datapath": None, "certificates": None, **old})
     power.sync_all()
-    LegacyPairKeyFile(state).erase()
+    PairKeyFile(tmp_path / "run", state).load()
     Ledger(tmp_path / "run", state)
     assert power.survivors("state/").keys() == {"state/certificates", "state/datapath", "state/datapath/used"}
 
@@ -93,7 +93,7 @@ def test_new_volume_is_synced_before_a_task_writes_to_it(tmp_path, power, labels
 
 
 def create_task(state_dir, *folders):
-    launch = SimpleNamespace(encode=lambda _: b"", resolv_conf="", hosts="", hostname="", folders=folders)
+    launch = SimpleNamespace(encode=lambda: b"", resolv_conf="", hosts="", hostname="", folders=folders)
     launch.user = os.getuid(), os.getgid()
     (task := taskdir.directory(state_dir, "t" * 25)).create(launch)
     return task

@@ -297,7 +297,7 @@ async def test_failed_start_in_store_mode_is_not_ready_and_can_be_repeated(fault
 
 
 async def test_marker_of_an_earlier_leave_does_not_end_a_later_membership(tmp_path, manager):
-    """Releases up to 0.6.0 kept the marker of a failed leave when the node joined again."""
+    """Earlier releases kept the marker of a failed leave when the node joined again."""
     async with started(host := new_host(tmp_path)) as worker:
         await join(worker, manager)
     write(host, "state/leaving")

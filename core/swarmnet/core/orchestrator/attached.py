@@ -30,13 +30,18 @@ def is_external(task: types.Task) -> bool:
     return not task.service_id and task.spec.image == EXTERNAL_IMAGE
 
 
+def is_holder(task: types.Task) -> bool:
+    return not task.service_id and task.spec.image == HOLDER_IMAGE
+
+
 def kind_of(task: types.Task) -> dispatcher.TaskKind.ValueType:
     """Return the kind of a stored task, which its service and image imply."""
     if task.service_id:
         return dispatcher.TASK_KIND_SERVICE
     if is_external(task):
         return dispatcher.TASK_KIND_LEASE
-    return dispatcher.TASK_KIND_HOLDER if task.spec.image == HOLDER_IMAGE else dispatcher.TASK_KIND_COMMAND
+    # Earlier releases stored holders of users' containers. As commands, they would be ended as abandoned.
+    return dispatcher.TASK_KIND_UNSPECIFIED if is_holder(task) else dispatcher.TASK_KIND_COMMAND
 
 
 def attached_spec(networks: Iterable[types.Network]) -> types.ServiceSpec:

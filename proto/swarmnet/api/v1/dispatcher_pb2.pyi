@@ -59,12 +59,10 @@ class _TaskKind:
 class _TaskKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskKind.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     TASK_KIND_UNSPECIFIED: _TaskKind.ValueType  # 0
-    """from a manager before 0.4.0"""
+    """the worker runs the task, and never detaches it"""
     TASK_KIND_SERVICE: _TaskKind.ValueType  # 1
     TASK_KIND_COMMAND: _TaskKind.ValueType  # 2
     """of `swarmnet run`"""
-    TASK_KIND_HOLDER: _TaskKind.ValueType  # 3
-    """of MakePlace"""
     TASK_KIND_LEASE: _TaskKind.ValueType  # 4
     """The endpoint of another runtime's container. The desired state SHUTDOWN asks the worker to release it if it is
     still retained. While it is suspended, its id is in `ended_tasks`.
@@ -73,12 +71,10 @@ class _TaskKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskKind.Val
 class TaskKind(_TaskKind, metaclass=_TaskKindEnumTypeWrapper): ...
 
 TASK_KIND_UNSPECIFIED: TaskKind.ValueType  # 0
-"""from a manager before 0.4.0"""
+"""the worker runs the task, and never detaches it"""
 TASK_KIND_SERVICE: TaskKind.ValueType  # 1
 TASK_KIND_COMMAND: TaskKind.ValueType  # 2
 """of `swarmnet run`"""
-TASK_KIND_HOLDER: TaskKind.ValueType  # 3
-"""of MakePlace"""
 TASK_KIND_LEASE: TaskKind.ValueType  # 4
 """The endpoint of another runtime's container. The desired state SHUTDOWN asks the worker to release it if it is
 still retained. While it is suspended, its id is in `ended_tasks`.

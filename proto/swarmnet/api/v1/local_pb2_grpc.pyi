@@ -383,58 +383,6 @@ class ClusterStoreServicer(metaclass=_abc_1.ABCMeta):
 
 def add_ClusterStoreServicer_to_server(servicer: ClusterStoreServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
-class PlacesStub:
-    """Served on the same socket by a worker with a Docker engine: network access for containers outside the
-    swarm.
-    """
-
-    @_typing.overload
-    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
-    @_typing.overload
-    def __new__(cls, channel: _aio.Channel) -> PlacesAsyncStub: ...
-    Make: _grpc.UnaryUnaryMultiCallable[_local_pb2.MakePlaceRequest, _local_pb2.MakePlaceResponse]
-    """Creates a "place" on an attachable network: a task whose container (label `swarmnet.task` = the task id)
-    only holds a connected network namespace. The caller's container joins it with network mode
-    `container:ID` and the label `swarmnet.place` = the task id. The place is removed with that container, or
-    after a minute if none has joined. FAILED_PRECONDITION if the worker has no engine, and with reason
-    SWARM_SCOPED if the network is not attachable.
-    """
-
-@_typing.type_check_only
-class PlacesAsyncStub(PlacesStub):
-    """Served on the same socket by a worker with a Docker engine: network access for containers outside the
-    swarm.
-    """
-
-    def __init__(self, channel: _aio.Channel) -> None: ...
-    Make: _aio.UnaryUnaryMultiCallable[_local_pb2.MakePlaceRequest, _local_pb2.MakePlaceResponse]  # type: ignore[assignment]
-    """Creates a "place" on an attachable network: a task whose container (label `swarmnet.task` = the task id)
-    only holds a connected network namespace. The caller's container joins it with network mode
-    `container:ID` and the label `swarmnet.place` = the task id. The place is removed with that container, or
-    after a minute if none has joined. FAILED_PRECONDITION if the worker has no engine, and with reason
-    SWARM_SCOPED if the network is not attachable.
-    """
-
-class PlacesServicer(metaclass=_abc_1.ABCMeta):
-    """Served on the same socket by a worker with a Docker engine: network access for containers outside the
-    swarm.
-    """
-
-    @_abc_1.abstractmethod
-    def Make(
-        self,
-        request: _local_pb2.MakePlaceRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_local_pb2.MakePlaceResponse, _abc.Awaitable[_local_pb2.MakePlaceResponse]]:
-        """Creates a "place" on an attachable network: a task whose container (label `swarmnet.task` = the task id)
-        only holds a connected network namespace. The caller's container joins it with network mode
-        `container:ID` and the label `swarmnet.place` = the task id. The place is removed with that container, or
-        after a minute if none has joined. FAILED_PRECONDITION if the worker has no engine, and with reason
-        SWARM_SCOPED if the network is not attachable.
-        """
-
-def add_PlacesServicer_to_server(servicer: PlacesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
-
 class ImageStoreStub:
     """Served by a worker on the same socket, in a swarm or not."""
 

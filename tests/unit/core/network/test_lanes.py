@@ -17,7 +17,7 @@ class End:
 
     def __init__(self, rng, offer):
         self.rng, self.offer = rng, offer
-        self.blocked, self.open_ports, self.running, self.is_old = set(), {0}, True, False
+        self.blocked, self.open_ports, self.running = set(), {0}, True
         self.path, self.inbox = self._new_path(), []
         self.used = [0]
 
@@ -57,10 +57,10 @@ class Pair:
         while end.inbox:
             end.path.receive(decode(end.inbox.pop(0)))
         for probe in end.path.tick(1500, alive=other.running):
-            self.lane_probes += bool(probe.lane) and not end.is_old
+            self.lane_probes += bool(probe.lane)
             is_lost = probe.lane - 1 in end.blocked or end.path.port.target not in end.open_ports
-            if not (is_lost or self.rng.random() < self.loss or (end.is_old and probe.lane)):
-                other.inbox.append(bytes(TAG_BYTES) + encode(probe)[: -5 if end.is_old else None])
+            if not (is_lost or self.rng.random() < self.loss):
+                other.inbox.append(bytes(TAG_BYTES) + encode(probe))
         if end.path.lanes.used != end.used[-1]:
             end.used.append(end.path.lanes.used)
 
@@ -99,13 +99,6 @@ def test_both_ends_know_why_one_refuses(seed, offer, obstacle):
     pair = Pair(seed, offer)
     pair.run(30)
     assert (pair.a.state, pair.b.state, pair.lane_probes) == ((0, obstacle), (0, obstacle), 0)
-
-
-def test_a_peer_of_an_older_release_is_heard_and_gets_no_lanes(seed):
-    pair = Pair(seed)
-    pair.b.is_old = True
-    pair.run(30)
-    assert (pair.a.state, pair.a.path.blocked, pair.lane_probes) == ((0, "release"), False, 0)
 
 
 @pytest.mark.parametrize("seconds", [1, 15, 200])

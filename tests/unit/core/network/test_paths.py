@@ -24,7 +24,7 @@ class End:
         self.interface = self.carries = 9001
         self.drops, self.inbox, self.running = set(), [], True
         self.gossips, self.deliveries = True, set()
-        self.has_traffic, self.payload_bytes, self.full_size_probes = True, PAYLOAD_BYTES, 0
+        self.has_traffic, self.full_size_probes = True, 0
         self.changes = [self.state]
         self.lossy, self.probes = [False], 0
 
@@ -68,7 +68,7 @@ class Pair:
             end.full_size_probes += bool(probe.size)
             passes = probe.in_udp not in end.drops and probe.size <= end.carries
             if passes and (has_sas or not probe.in_udp) and self.rng.random() >= self.loss:
-                other.inbox.append((bytes(TAG_BYTES) + encode(probe))[: end.payload_bytes])
+                other.inbox.append(bytes(TAG_BYTES) + encode(probe))
         if end.path.loss.is_lossy != end.lossy[-1]:
             end.lossy.append(end.path.loss.is_lossy)
         end.deliveries.add(end.path.delivery)
@@ -230,15 +230,6 @@ def test_one_packet_in_either_direction_has_an_idle_path_measured_at_once(seed, 
     assert pair.a.state[2] == 1400
 
 
-@pytest.mark.parametrize("payload_bytes", [24, 28], ids=["0.4.0", "0.5.0"])
-def test_the_path_to_an_older_peer_is_never_idle(seed, payload_bytes):
-    pair = Pair(seed)
-    pair.b.payload_bytes = payload_bytes
-    pair.fall_idle().a.carries = 1400
-    pair.run(25)
-    assert pair.a.state[2] == 1400
-
-
 def test_an_idle_path_is_measured_when_an_interface_widens(seed):
     pair = Pair(seed)
     pair.b.interface = pair.a.carries = 1500
@@ -317,13 +308,6 @@ def test_outages_stalls_restarts_and_fallbacks_are_no_packet_loss(seed):
         pair.a.running, pair.a.drops = True, set()
         pair.run(8)
     assert pair.a.lossy == pair.b.lossy == [False]
-
-
-def test_unnumbered_probes_show_no_packet_loss(seed):
-    pair = Pair(seed)
-    pair.b.payload_bytes, pair.loss = 29, 0.3
-    pair.run(120)
-    assert pair.a.lossy == [False]
 
 
 def test_heavy_loss_does_not_lower_the_mtu(seed):

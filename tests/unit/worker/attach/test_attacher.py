@@ -28,15 +28,13 @@ from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.worker.attach import attacher, mounts, records, source
 from swarmnet.worker.attach.attacher import Request
 from swarmnet.worker.attach.mounts import Namespace
-from swarmnet.worker.attach.store import resume_process
 from swarmnet.worker.common.assignment import split_attachments
-from swarmnet.worker.compat.store_records import new_record
 from swarmnet.worker.network.interface import NetworkStatus, Sandbox, SandboxStatus
 from swarmnet.worker.network.overlay import namespaces
 
 pytestmark = pytest.mark.root
 WEB, TAKEN_PORT = HostPort("tcp", 8080, 80), HostPort("tcp", 22, 22)
-FIELDS_OF_0_4_0 = {
+STORED_FIELDS = {
     *("key", "id", "network", "endpoint", "names", "is_fixed", "is_retained", "note"),
     *("mount", "path", "interface", "position", "ports"),
 }
@@ -130,7 +128,7 @@ class Node:
             if self.is_online:
                 message = dispatcher.Assignment(cluster_version=self.version, ended_tasks=self.suspended)
                 for id_ in self.granted.keys() - self.suspended:
-                    message.tasks.add(task=self.granted[id_])
+                    message.tasks.add(task=self.granted[id_], kind=dispatcher.TASK_KIND_LEASE)
                 self.attacher.assign(split_attachments(message).leases)
             self.sandboxes = self.attacher.begin_pass()
             status = NetworkStatus({e.id: status_of(e) for e in self.sandboxes}, dispatcher.KeyReport(), "")
@@ -308,36 +306,14 @@ async def test_containers_that_stopped_without_the_worker_are_detached(node: Nod
     assert node.plugged() == ["10.0.0.4/24"]
 
 
-async def test_record_of_0_3_0_keeps_its_sandbox(node: Node) -> None:
-    lease = await node.attach()
-    await node.until(node.plugged)
-    before = node.sandboxes
-    await node.stop()
-    assert lease.mount
-    next(node.folder.glob("*.lease")).unlink()
-    record = {
-        "key": ["cni", "box", "eth0"],
-        "path": lease.path,
-        "inode": lease.mount.inode,
-        "namespace": {"path": lease.mount.path, "interface": "eth0", "needs_egress": True},
-        "network": "front",
-        "names": ["box"],
-        "endpoint_id": lease.id,
-    }
-    (node.root / f"{lease.mount.path}.json").write_text(json.dumps(record))
-    node.start()
-    await node.until(lambda: node.sandboxes is not before)
-    assert node.sandboxes == before
-
-
-async def test_records_of_0_4_0_are_adopted(node: Node) -> None:
+async def test_records_without_a_note_are_read(node: Node) -> None:
     running, stopped = await node.attach(ports=(WEB,)), await node.attach("stopped", address="10.0.0.99")
     await node.attacher.detach(stopped.key)
     before = node.sandboxes
     await node.stop()
     for file in node.folder.glob("*.lease"):
         record = json.loads(file.read_text())
-        assert record.keys() == FIELDS_OF_0_4_0
+        assert record.keys() == STORED_FIELDS
         file.write_text(json.dumps(record | {"note": ""}))
     node.start()
     await node.until(lambda: node.sandboxes is not before)
@@ -347,24 +323,3 @@ async def test_records_of_0_4_0_are_adopted(node: Node) -> None:
         (State.CONNECTED, False),
         (State.RETAINED, True),
     ]
-
-
-async def test_process_that_0_3_0_attached_keeps_its_sandbox(node: Node) -> None:
-    sandbox = node.namespace("t-old")
-    sandbox.with_suffix(".lent").write_text("[1, false, true]")
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        "nsenter", f"--net={sandbox}", "sh", "-c", "echo; cat", stdin=pipe, stdout=pipe
-    )
-    assert process.stdout
-    await process.stdout.readline()
-    record = new_record("old", "host", "web", pid=process.pid)
-    record.task.attachments.add(network_id="blue", address="10.0.0.7/24")
-    is_resumed = resume_process(node.attacher, record, sandbox, node.folder)
-    found = [
-        (e.id, e.endpoints[0].interface, e.foreign and e.foreign.needs_egress)
-        for e in node.attacher.begin_pass()
-    ]
-    await process.communicate(b"\n")
-    assert (is_resumed, found) == (True, [("old", "eth1", False)])
-    assert not resume_process(node.attacher, record, sandbox, node.folder)

@@ -13,10 +13,10 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from swarmnet.core.orchestrator.attached import HOLDER_IMAGE, kind_of
 from swarmnet.worker.common.assignment import split_attachments
 from swarmnet.worker.orchestrator import attachments
 from swarmnet.worker.orchestrator.attachments import Attachments
-from swarmnet.worker.orchestrator.docker import holder
 from swarmnet.worker.orchestrator.log_followers import LogFollowers, hold_path
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.shim import tasklog
@@ -57,13 +57,11 @@ class Scene:
         self.managers = Managers()
         self.statuses: dict[str, dispatcher.TaskStatus] = {}
         self.contained: list[str] | None = None
-        self.left = asyncio.Event()
         self.attachments = Attachments(
             folder,
             self.managers.ask,
             lambda: self.statuses,
             self._read_container,
-            self._wait_until_unused,
             send_signal=self._send_signal,
             keep_log=nullcontext,
             followers=LogFollowers(folder),
@@ -84,10 +82,6 @@ class Scene:
         following = dispatcher.LogPosition(task_id=asked.task_id, position=at + len(lines))
         return dispatcher.LogAnswer(lines=lines, next=[following])
 
-    async def _wait_until_unused(self, task_id: str) -> None:
-        assert task_id == TASK
-        await self.left.wait()
-
     async def _send_signal(self, task_id: str, number: int) -> bool:
         return False
 
@@ -99,9 +93,9 @@ class Scene:
         spec = types.ServiceSpec(image=image)
         tasks = [types.Task(meta=types.Meta(id=each), service_id=service, spec=spec) for each in task_ids]
         attached = split_attachments(
-            dispatcher.Assignment(tasks=[dispatcher.AssignedTask(task=e) for e in tasks])
+            dispatcher.Assignment(tasks=[dispatcher.AssignedTask(task=e, kind=kind_of(e)) for e in tasks])
         )
-        self.attachments.assigned(attached.commands, attached.holders)
+        self.attachments.assigned(attached.commands)
 
     def end(self, code: int) -> None:
         self.statuses[TASK] = dispatcher.TaskStatus(
@@ -205,29 +199,10 @@ async def test_detach_is_retried_while_managers_are_unavailable(
     assert await scene.wait_detached() == [TASK]
 
 
-async def test_holder_is_returned_when_running_and_kept_while_used(scene: Scene) -> None:
-    wanted = local.MakePlaceRequest(network="net", name="guest")
-    making = asyncio.create_task(scene.attachments.make_place(wanted, "id"))
-    for state in (types.TASK_STATE_PREPARING, types.TASK_STATE_RUNNING):
-        await asyncio.sleep(0)
-        assert not making.done()
-        scene.statuses[TASK] = dispatcher.TaskStatus(state=state)
-        scene.attachments.on_status_change()
-    assert (await making).task_id == TASK
-    assert (scene.managers.attached[0].image, scene.managers.attached[0].name) == (holder.IMAGE, "guest")
-
-    for _ in range(2):
-        scene.assigned(TASK, image=holder.IMAGE)
-        await asyncio.sleep(0)
-    assert scene.managers.detached == []
-    scene.left.set()
+async def test_stored_holder_of_a_users_container_is_not_detached(scene: Scene) -> None:
+    scene.assigned("holder", image=HOLDER_IMAGE)
+    scene.assigned(TASK)
     assert await scene.wait_detached() == [TASK]
-
-
-async def test_failed_holder_reports_the_reason(scene: Scene) -> None:
-    scene.statuses[TASK] = dispatcher.TaskStatus(state=types.TASK_STATE_REJECTED, message="no engine")
-    with pytest.raises(FailedPrecondition, match="cannot attach to network net: no engine"):
-        await scene.attachments.make_place(local.MakePlaceRequest(network="net"), "id")
 
 
 async def test_signal_for_a_command_without_a_process_fails_only_before_its_start(scene: Scene) -> None:

@@ -115,7 +115,7 @@ def test_since_finds_lines_from_before_the_clock_stepped_back(node: Node, index:
         writer.feed("o", KILOBYTE * 10, at_ns)
     for file in node.folder.glob("t/times.*"):
         entries = file.read_bytes().splitlines(keepends=True)
-        if index == "missing":  # as under a shim of release 0.7.0
+        if index == "missing":
             file.unlink()
         elif index == "gaps":
             file.write_bytes(b"".join(each for each in entries if not each.endswith(b" 900\n")))

@@ -12,8 +12,6 @@ from tests.unit.worker.test_worker_agent import assigned, bench, task
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.common import agent
 from swarmnet.worker.orchestrator.predecessors import Claim, Occupants
-from swarmnet.worker.orchestrator.process import taskdir
-from swarmnet.worker.orchestrator.shim import shim
 
 __all__ = ["bench", "namespace"]
 
@@ -96,15 +94,11 @@ async def test_leaving_is_not_confirmed_if_a_task_does_not_stop(bench, monkeypat
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("omitted", [(), ("name", "service_id")], ids=["current", "0.5.0"])
-async def test_adopted_process_keeps_its_claim_until_it_has_exited(tmp_path, namespace, omitted):
+async def test_adopted_process_keeps_its_claim_until_it_has_exited(tmp_path, namespace):
     node = test_executor.Bench(tmp_path, namespace)
     node.start("sleep", "999", mounts=[MOUNT])
     await node.reached(RUNNING)
     await node.executor.close()
-    spec = taskdir.directory(tmp_path, test_executor.TASK).path / "spec"
-    fields = shim.decode(spec.read_bytes())
-    spec.write_bytes(shim.encode((key, e) for key in fields if key not in omitted for e in fields[key]))
     executor = node.make()
     await executor.adopt()
     executor.forget(test_executor.TASK)

@@ -31,8 +31,6 @@ class TaskAssignment:
     blobs: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     ended: frozenset[str] = frozenset()
     """The ids of unassigned tasks that the managers still list. Their logs are kept."""
-    holders: frozenset[str] = frozenset()
-    """The ids of the tasks that only hold a namespace for a user's container."""
     preparations: Mapping[str, Request] = field(default_factory=dict)
     """The tasks to prepare, which are not assigned yet."""
     encrypted: frozenset[str] = frozenset()

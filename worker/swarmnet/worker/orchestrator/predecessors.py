@@ -16,7 +16,7 @@ from swarmnet.core.orchestrator.mounts import DataUse, data_use, is_single_write
 class Claim:
     """The slot and the named volumes that a task occupies until its last process has exited.
 
-    `name` is like `web.1`. `service_id` may be empty for a task that a release up to 0.5.0 started.
+    `name` is like `web.1`. `service_id` is empty if it is unknown, or the task has no service.
     """
 
     name: str = ""

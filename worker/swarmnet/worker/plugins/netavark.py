@@ -2,10 +2,9 @@
 
 import json
 import sys
-from functools import partial
 from typing import Final
 
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError
+from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.worker.plugins.client import MAC_PREFIX, Document, attach, detach, parse_timeout
 
 _OPTIONS: Final = ("network", "run_dir", "timeout")
@@ -87,8 +86,7 @@ def _setup(request: Document, namespace: str) -> Document:
             hint="Use --ip instead.",
         )
     options = _options(network)
-    connect = partial(
-        attach,
+    made = attach(
         options.get("run_dir"),
         _key(request),
         namespace,
@@ -97,13 +95,8 @@ def _setup(request: Document, namespace: str) -> Document:
         names=[request["container_name"], *(own.get("aliases") or ())],
         ports=_ports(request),
         holds_ports=True,
+        addresses=addresses,
+        mac=mac,
     )
-    try:
-        made = connect(addresses=addresses, mac=mac)
-    except FailedPrecondition:
-        if not mac:
-            raise
-        # `podman network reload` asks for the old address and MAC, which cluster version 0.3 cannot give.
-        made = connect()
     interface = {"mac_address": made["mac"], "subnets": [{"ipnet": each} for each in made["addresses"]]}
     return {"dns_server_ips": [made["resolver"]], "interfaces": {own["interface_name"]: interface}}

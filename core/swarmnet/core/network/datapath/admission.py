@@ -195,7 +195,7 @@ def _egress_refusals(sandboxes: list[DesiredSandbox], host: Host) -> tuple[dict[
     """
     pool = host.pool
     named = ((sandbox_name(each.id), each) for each in sandboxes if each.egress)
-    is_opened = {name: uses_open_range(name, each, pool) for name, each in named}
+    is_opened = {name: uses_open_range(each) for name, each in named}
     refused = {}
     if host.egress_refusal:
         names = (name for name in is_opened if not (pool.subnets and name in pool.assigned))

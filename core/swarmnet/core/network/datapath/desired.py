@@ -101,7 +101,6 @@ class DesiredSandbox:
     open_egress     exempt that interface from the egress restrictions
     ports           published ports that this sandbox balances across other endpoints
     host_ports      ports of the host that are forwarded to this sandbox
-    uses_resolver   redirect DNS queries to this worker's resolver, and balance virtual IPs
     is_mesh         this is the node's routing mesh sandbox
     ingress_ports   the (protocol, port) pairs at which the routing mesh may reach this sandbox
     client_ports    those of them at which it sees the clients' own addresses
@@ -117,7 +116,6 @@ class DesiredSandbox:
     open_egress: bool = False
     ports: tuple[MeshPort, ...] = ()
     host_ports: tuple[HostPort, ...] = ()
-    uses_resolver: bool = True
     is_mesh: bool = False
     ingress_ports: frozenset[tuple[str, int]] = frozenset()
     client_ports: frozenset[tuple[str, int]] = frozenset()

@@ -173,11 +173,9 @@ def is_open(address: str, subnets: Sequence[str]) -> bool:
     return bool(subnets) and ip_of(address) in _parsed(open_ranges(subnets)[0])
 
 
-def uses_open_range(name: str, sandbox: DesiredSandbox, pool: EgressPool) -> bool:
-    """Report whether a sandbox's address belongs in the open range. Up to 0.5.0, containers got such ones."""
-    if sandbox.open_egress and sandbox.foreign:
-        return is_open(pool.assigned.get(name, "::"), pool.subnets)
-    return sandbox.open_egress
+def uses_open_range(sandbox: DesiredSandbox) -> bool:
+    """Report whether a sandbox's address belongs in the open range."""
+    return sandbox.open_egress and not sandbox.foreign
 
 
 @cache

@@ -226,7 +226,7 @@ class LayoutCache:
         bridge = gateway(pool.subnets, mtu, ipv6=ipv6)
         wanted.egress = replace(bridge, gated=True, vxlan_port=pool.vxlan_port) if pool.gated else bridge
         gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
-        opened = {name for name, each in named.items() if uses_open_range(name, each, pool)}
+        opened = {name for name, each in named.items() if uses_open_range(each)}
         for name, own in assign_addresses(others, pool, opened).items():
             wanted.sandboxes[name] = self._with_egress.of(name, named[name], others[name], own, gateways, mtu)
 
@@ -243,8 +243,7 @@ class LayoutCache:
             name, ids = sandbox_name(sandbox.id), [each.network_id for each in sandbox.endpoints]
             if (key := " ".join(ids)) not in shared:
                 shared[key] = self._virtuals.of(key, [virtuals.get(id_, ()) for id_ in ids])
-            if sandbox.uses_resolver:
-                balancers[name] = self._balancer.of(name, sandbox, shared[key], links[name], ingress)
+            balancers[name] = self._balancer.of(name, sandbox, shared[key], links[name], ingress)
         self._virtuals.keep_only(shared)
         return balancers
 

@@ -258,7 +258,7 @@ class View:
     search: tuple[str, ...] = ()
     hosts: Mapping[str, tuple[Address, ...]] = field(default_factory=dict)
     name: str = ""
-    """A second, lower-case name. It is the hostname of a task that release 0.2.0 or earlier started."""
+    """A second, lower-case name: the task's, such as `web.1`."""
     mark: str = ""
     """The `service_mark` of the sandbox's own group."""
     starting: bool = False

@@ -25,7 +25,7 @@ class FlowKey(NamedTuple):
 
 
 def source_of(service: str, service_id: str) -> str:
-    """Return the source under which a service's egress flows are kept. Release 0.4.0 used the name alone."""
+    """Return the source under which a service's egress flows are kept. Earlier releases stored the name."""
     return f"{service} {service_id}".rstrip()
 
 

@@ -21,7 +21,7 @@ _EFFECTS: Final = {
 }
 _ENCRYPTED: Final = frozenset({types.TRANSPORT_ESP, types.TRANSPORT_ESP_IN_UDP})
 _WITHOUT_LANES: Final = {
-    "release": ("the peer runs an older release", "Upgrade {peer}."),
+    "release": ("they run different releases", "Upgrade both to the same release."),
     "nat": ("one of them is behind NAT", "Lanes need addresses that no router translates."),
     "option": ("one of them has --data-path-encap none", "Restart that worker without the option."),
     "blocked": (
@@ -147,8 +147,8 @@ def _of_host(condition: types.NodeCondition, host: str) -> Advice:
         case types.CONDITION_KIND_PUBLIC_ADDRESS_UNKNOWN:
             message = f"{host} cannot follow its public address, because its manager does not report one"
             fix = (
-                "The managers must run 0.6.0 or later, and be reached through the router, not on its LAN or "
-                "by a VPN. Otherwise, restart swarmnet-worker without --follow-public-addr."
+                "The managers must be reached through the router, not on its LAN or by a VPN. "
+                "Otherwise, restart swarmnet-worker without --follow-public-addr."
             )
             return Advice("address", message, "warning", fix)
         case types.CONDITION_KIND_ROUTE_OVERLAP:

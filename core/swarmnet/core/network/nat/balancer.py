@@ -22,9 +22,8 @@ from swarmnet.core.network.nat.backend_maps import BackendMap
 from swarmnet.core.text.cidr import subnet_of
 
 TABLE: Final = "swarmnet"
-MARKER_PREFIX: Final = "mark-"
-MARKER: Final = MARKER_PREFIX + "nat"
-"""An empty chain that tells later workers that the sandbox uses NAT. Up to 0.2.0 it ended in a digest."""
+MARKER: Final = "mark-nat"
+"""An empty chain that tells later workers that the sandbox uses NAT."""
 PRIORITY_MARKER: Final = "via-priority"
 """An empty chain that tells later workers that the maps have the form for nftables 1.0.2."""
 _UNMASQUERADED: Final = 1

@@ -17,7 +17,7 @@ _RETURN_TICKS: Final = 20
 
 
 class Offer(IntEnum):
-    """A worker's answer to whether it takes lanes with a peer. Releases before 0.5.0 send RELEASE."""
+    """A worker's answer to whether it takes lanes with a peer. RELEASE stands for an unknown one."""
 
     RELEASE = 0
     READY = 1

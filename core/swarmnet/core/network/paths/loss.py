@@ -50,9 +50,9 @@ class LossMeter:
         self._heard = 0
 
     def hear(self, now: int, number: int) -> None:
-        """Take the number of a probe that arrived, which is 0 from releases before 0.7.0."""
+        """Take the number of a probe that arrived."""
         previous, self._heard = self._heard, number
-        missing = (number - previous - 1) % _NUMBERS if number and previous else 0
+        missing = (number - previous - 1) % _NUMBERS if previous else 0
         if 0 < missing <= _MAX_GAP_PROBES:
             self._count_gap(now)
         elif not self.is_lossy:

@@ -13,7 +13,6 @@ _HEAD: Final = struct.Struct("!II6sHIH")
 HEADER_BYTES: Final = _HEAD.size
 _BODY: Final = struct.Struct("!???BBBHHHHHBBH?B")
 PAYLOAD_BYTES: Final = TAG_BYTES + _BODY.size
-_BYTES_OF_0_4: Final = PAYLOAD_BYTES - 6
 _SOURCE_PREFIX: Final = 0x0253
 """Not the endpoints' prefix, so that a probe's source MAC is never an endpoint's."""
 
@@ -35,8 +34,8 @@ class Probe(NamedTuple):
     lane            the number of the lane that it travels through, plus 1; otherwise 0
     offer           whether the sender takes lanes (lanes.Offer)
     lanes_heard     the bit mask of the lanes on which the sender hears the receiver
-    idle            the sender has had no traffic for the receiver lately; never set before 0.6.0
-    number          counts the ticks in which the sender sent probes, from 1 to 255; 0 before 0.7.0
+    idle            the sender has had no traffic for the receiver lately
+    number          counts the ticks in which the sender sent probes, from 1 to 255
     """
 
     in_udp: bool
@@ -94,6 +93,6 @@ def encode(probe: Probe) -> bytes:
 
 def decode(payload: bytes) -> Probe | None:
     """Parse a frame's payload, which starts with the tag. Return None if it is too short."""
-    if len(payload) < _BYTES_OF_0_4:
+    if len(payload) < PAYLOAD_BYTES:
         return None
-    return Probe(*_BODY.unpack_from(payload.ljust(PAYLOAD_BYTES, b"\0"), TAG_BYTES))
+    return Probe(*_BODY.unpack_from(payload, TAG_BYTES))

@@ -6,7 +6,7 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 
 
 def sums_in(network: encryption.NetworkEncryption) -> encryption.TunnelSums:
-    """Return a network's tunnel totals. Compute them if a 0.1.0 manager returned single tunnels instead."""
+    """Return a network's tunnel totals. Compute them if the answer lists single tunnels instead."""
     return network.sums if network.HasField("sums") else sums_of(network.tunnels)
 
 

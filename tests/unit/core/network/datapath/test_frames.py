@@ -171,9 +171,9 @@ def test_egress_port_passes_only_its_owners_frames(owner: str) -> None:
     assert passes(ipv4(OWN), owner=mac_of(owner)) == (owner == OWN)
 
 
-def test_only_the_legacy_filter_passes_discovery_across_networks() -> None:
+def test_filter_drops_discovery_across_networks() -> None:
     frame = ipv6("fd01::a00:103", discovery(135, OTHER6), kind=58, hops=255)
-    assert (passes(frame), passes(frame, legacy=True)) == (False, True)
+    assert not passes(frame)
     assert frames.assemble(frames.lines(())) == frames.program()
 
 

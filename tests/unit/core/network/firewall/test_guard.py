@@ -16,7 +16,7 @@ def test_plaintext_vxlan_is_dropped_in_both_directions_on_all_encrypted_ports():
         rule("output", "drop", vxlan=True, non_root=True),
         rule("input", "drop", vxlan=True, ipsec="none"),
     )
-    assert RuleSet("swarmnet", rules, keep_table=True, replaces=guard.PORT_GUARD.rules) == guard.GUARD
+    assert RuleSet("swarmnet", rules, keep_table=True) == guard.GUARD
 
 
 def test_fallback_drops_all_plaintext_on_those_ports():

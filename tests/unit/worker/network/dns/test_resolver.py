@@ -1,7 +1,6 @@
 """The embedded DNS resolver on loopback sockets: answers, forwarding and restarts."""
 
 import asyncio
-import json
 import os
 import queue
 import socket
@@ -197,13 +196,8 @@ def test_saving_a_change_writes_only_that_service(tmp_path: Path) -> None:
     assert load(path)[TASK].find("s7") == (), "a change that was cut short is ignored"
 
 
-def test_views_saved_by_earlier_releases_are_read(tmp_path: Path) -> None:
-    zone = ["net", ["10.0.1.0/24"], {"web": ["10.0.1.2"], "tasks.web": ["10.0.1.3"]}, {}]
+def test_views_in_an_unknown_format_are_ignored(tmp_path: Path) -> None:
     path = tmp_path / "names.json"
-    path.write_text(json.dumps({"zones": [zone], "tasks": {TASK: ["web.1", ["10.0.1.3"], [0], True, []]}}))
-    assert (
-        load(path)[TASK].find("tasks.web.net") == load(path)[TASK].find("web.1") == (ip_address("10.0.1.3"),)
-    )
     path.write_text('{"zones": 1}')
     assert load(path) == {}
 

@@ -16,7 +16,6 @@ from swarmnet.core.network.datapath.xfrm import KeySource, Sa, fingerprint
 from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.system import libc
 from swarmnet.worker.network.ipsec import ledger as ledger_module
 from swarmnet.worker.network.ipsec.ledger import HIDDEN, Count, Ledger
 from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
@@ -263,27 +262,23 @@ def test_ended_keys_are_bounded_and_then_lost(node: Node, monkeypatch: pytest.Mo
     assert not node.ledger().lost(OUTBOUND[0])
 
 
-@pytest.mark.parametrize("is_copy", [False, True])
-def test_ledger_of_an_earlier_release_is_taken_over_once(node: Node, is_copy: bool) -> None:
-    ended, vanished, unused = OUTBOUND[:3]
-    keys = {ended.fingerprint: [9, False, False], vanished.fingerprint: [0, True, False]}
+@pytest.mark.parametrize("is_full", [False, True])
+def test_keys_that_an_old_ledger_may_have_counted_are_lost(node: Node, monkeypatch, is_full: bool) -> None:
+    """The host has not rebooted, so the run directory still has the boot key of the earlier release."""
+    used = node.boot_key()
     (folder := node.state / "datapath").mkdir(parents=True)
-    (folder / "ledger.json").write_text(json.dumps({NET: {1: keys}, "": {0: {"": [3, False, False]}, 1: {}}}))
-    (folder / "home").write_text("elsewhere" if is_copy else libc.birth(str(folder)))
-    began = [min(each, 1 << 62) for each in node.begins(ended, vanished, unused)]
-    assert began == ([1 << 62] * 3 if is_copy else [9, 1 << 62, 0])
-    assert node.trusts(1, KeySource.EPOCH_PAIR_KEY) == node.trusts(1, KeySource.BOOT_KEY, "other") != is_copy
+    (folder / "ledger.json").write_text(json.dumps({NET: {1: {OUTBOUND[0].fingerprint: [0, True, False]}}}))
+    (folder / "home").touch()
+    if is_full:
+        fill(node.state, monkeypatch)
+    new = node.boot_key()
+    assert new != used
+    assert not node.trusts(1, KeySource.SHARED)
+    assert node.trusts(1, KeySource.BOOT_KEY)
+    assert node.boot_key() == new
     assert [each.name for each in folder.iterdir()] == ["used"]
-    (folder / "ledger.json").write_text(json.dumps({NET: {1: keys}}))
     node.file.unlink()
-    assert node.begins(ended)[0] >= 1 << 62
-
-
-def test_upgrade_on_a_full_state_disk_refuses_no_key(node: Node, monkeypatch) -> None:
-    (folder := node.state / "datapath").mkdir(parents=True)
-    (folder / "ledger.json").write_text("{}")
-    fill(node.state, monkeypatch)
-    assert node.trusts(1, KeySource.SHARED)
+    assert not node.trusts(2, KeySource.SHARED)
 
 
 def test_new_sa_keeps_the_records_of_the_others(node: Node) -> None:

@@ -41,22 +41,12 @@ def test_each_boot_gets_a_new_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert len(set(keys)) == 3
 
 
-@pytest.mark.parametrize("boot_id", [b"", UUID(int=1).bytes], ids=["without boot id", "0.2.0"])
-def test_an_upgrade_moves_the_key_off_the_disk_and_keeps_it_until_the_next_boot(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, boot_id: bytes
-) -> None:
-    boot = tmp_path / "boot_id"
-    boot.write_text(f"{UUID(int=1)}\n")
-    monkeypatch.setattr("swarmnet.host.system.boot.BOOT_ID", boot)
-    private, legacy = bytes(range(PAIR_KEY_BYTES)), tmp_path / "state/certificates/pair.key"
-    legacy.parent.mkdir(parents=True)
-    legacy.write_bytes(private + boot_id)
-    made = PairKey(SecretBytes(private))
-    assert key_file(tmp_path).load().public == made.public
-    assert not legacy.exists()
-    assert key_file(tmp_path).load().public == made.public
-    boot.write_text(f"{UUID(int=2)}\n")
-    assert key_file(tmp_path).load().public != made.public
+def test_key_in_the_state_directory_is_deleted_and_not_used(tmp_path: Path) -> None:
+    private, old = bytes(range(PAIR_KEY_BYTES)), tmp_path / "state/certificates/pair.key"
+    old.parent.mkdir(parents=True)
+    old.write_bytes(private + pair_key_file.boot_id())
+    assert key_file(tmp_path).load().public != PairKey(SecretBytes(private)).public
+    assert not old.exists()
 
 
 def test_key_is_created_even_if_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -95,8 +95,8 @@ def test_sa_with_another_udp_port_has_no_fingerprint() -> None:
     assert decoded[0].fingerprint == ""
 
 
-@pytest.mark.parametrize(("window", "is_kept"), [(4096, True), (1024, True), (32, False)])
-def test_an_sa_with_the_replay_window_of_an_earlier_release_is_kept(window: int, is_kept: bool) -> None:
+@pytest.mark.parametrize(("window", "is_kept"), [(4096, True), (1024, False)])
+def test_an_sa_with_another_replay_window_is_not_kept(window: int, is_kept: bool) -> None:
     body = bytearray(xfrm.new_sa(SA).body)
     body[360:364] = window.to_bytes(4, "little")
     assert (xfrm.read_sa(memoryview(bytes(body)))[0] == SA) is is_kept

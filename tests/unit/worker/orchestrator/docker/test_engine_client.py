@@ -13,7 +13,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecSpec
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition
 from swarmnet.worker.orchestrator import long_waits
-from swarmnet.worker.orchestrator.docker import containers, engine_attachments, holder
+from swarmnet.worker.orchestrator.docker import containers, holder
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.containers import TASK_LABEL, EngineContainers
 from swarmnet.worker.orchestrator.docker.creation import ContainerFactory
@@ -246,20 +246,3 @@ async def test_only_a_denied_pull_gets_advice_about_credentials(
     await client.close()
     assert raised.value.message.startswith(f"the container engine refused: {error}")
     assert raised.value.message.endswith(advice)
-
-
-async def test_attachment_is_released_even_if_engine_never_answers_wait(
-    engine: FakeEngine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(engine_attachments, "_WAIT_S", 0.05)
-    monkeypatch.setattr(engine_attachments, "_POLL_S", 0.01)
-    engine.containers = [{"Id": "c"}]
-    client = Engine(engine.url)
-    async with engine.serving():
-        left = asyncio.create_task(engine_attachments.wait_until_removed(client, "t"))
-        async with asyncio.timeout(TIMEOUT_S):
-            while not engine.waiting:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            engine.containers.clear()
-            await left
-    await client.close()

@@ -136,36 +136,23 @@ async def test_pipes_of_all_layers_reach_a_volume(store: ImageStore, disk: Path)
     assert sh("stat -c %n:%A:%u v/*", disk).split() == ["v/log:prw--w----:7", "v/new:prw-rw-rw-:0"]
 
 
-def unpack_as_released(layout: Path, cache: Path, size_bytes: int = 1) -> Path:
-    """Create a tree under the key that releases up to 0.7.0 gave the image."""
+def unpack_as_released(layout: Path, cache: Path) -> Path:
+    """Create a tree under the key that earlier releases gave the image."""
     digests = (digest for digest, _ in oci.read(layout).layers)
     root = cache / hashlib.sha256("\n".join(("2", *digests)).encode()).hexdigest() / "rootfs"
     root.mkdir(parents=True)
-    (root / "a").write_bytes(bytes(size_bytes))
     return root
 
 
 async def test_tree_of_an_earlier_release_serves_only_its_tasks(store: ImageStore, disk: Path) -> None:
-    old = unpack_as_released(add(store, "app", [file("a"), pipe("log")]), disk / "images", MIB)
+    old = unpack_as_released(add(store, "app", [file("a"), pipe("log")]), disk / "images")
     store.hold("adopted", old)
-    with pytest.raises(InUse):
-        store.remove("app")
-    assert store.stored()[0].size_bytes > MIB
     assert ((await store.prepare("app", "new")).root / "log").is_fifo()
     await store.sweep()
     assert old.exists()
     store.release("adopted")
     await store.sweep()
     assert not old.exists()
-
-
-async def test_tree_of_an_earlier_release_is_used_if_no_other_fits(store: ImageStore, disk: Path) -> None:
-    layout = add(store, "app", [file("a", bytes(12 * MIB))], compressed=True)
-    store.hold("adopted", old := unpack_as_released(layout, disk / "images", 12 * MIB))
-    assert (await store.prepare("app", "new")).root == old
-    store.release("adopted")
-    await store.sweep()
-    assert old.exists()
 
 
 async def test_oldest_unneeded_pulls_are_collected_until_there_is_room(store: ImageStore) -> None:

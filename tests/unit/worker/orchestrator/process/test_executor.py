@@ -27,7 +27,7 @@ from swarmnet.worker.orchestrator.process import exec_process, taskdir
 from swarmnet.worker.orchestrator.process.executor import Executor
 from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.orchestrator.sandbox import cgroups
-from swarmnet.worker.orchestrator.shim import shim, tasklog
+from swarmnet.worker.orchestrator.shim import tasklog
 from swarmnet.worker.orchestrator.supervisor import Supervisor
 from swarmnet.worker.orchestrator.task_spec import TaskSpec, has_ended
 
@@ -427,23 +427,6 @@ async def test_task_without_limits_sees_its_cpu_memory_and_pids_controllers(benc
         "memory",
         "pids",
     ]
-
-
-async def test_usage_of_a_task_from_an_earlier_release_comes_from_its_processes(bench: Bench) -> None:
-    """With cgroup v2, its group gets the memory controller later, and lacks what the task used before."""
-    bench.start("sh", "-c", "head -c 20M /dev/zero >/dev/shm/data; echo up; exec sleep infinity")
-    await bench.reached(types.TASK_STATE_RUNNING)
-    await _written(bench, "up\n")
-    keeper = {TASK: await bench.backend.init_pid(TASK)}
-    (counted,) = read_usage(keeper)
-    spec = taskdir.directory(bench.state_dir, TASK).path / "spec"
-    fields = shim.decode(spec.read_bytes())
-    spec.write_bytes(
-        shim.encode((name, e) for name in fields if name != cgroups.ACCOUNTED for e in fields[name])
-    )
-    (added_up,) = read_usage(keeper)
-    assert 0 < added_up.memory_bytes < 20 << 20 < counted.memory_bytes
-    assert added_up.threads == counted.threads == 2
 
 
 @pytest.mark.parametrize("image", ["host", "mini"])

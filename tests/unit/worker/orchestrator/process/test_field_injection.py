@@ -114,28 +114,23 @@ def test_value_cannot_inject_a_field() -> None:
     assert decoded == {name: [value] for name, value in fields}
 
 
-async def test_task_started_by_0_1_0_is_adopted(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The spec and status files are written in the format of release 0.1.0."""
-
-    def encode(fields: list[tuple[str, str]]) -> bytes:
-        return b"".join(f"{name}={value}\0".encode() for name, value in fields)
-
-    monkeypatch.setattr(shim, "encode", encode)
-    mounts = [types.Mount(type=types.MOUNT_TYPE_VOLUME, source="data", target="/run/data")]
-    bench.start("sh", "-c", "echo $A; exec sleep infinity", env=("A=b=c",), mounts=mounts)
+async def test_task_with_files_in_the_first_format_is_adopted_but_refuses_exec(bench: Bench) -> None:
+    bench.start("sleep", "infinity")
     await bench.reached(types.TASK_STATE_RUNNING)
-    monkeypatch.undo()
-    directory = taskdir.directory(bench.state_dir, TASK)
-    status = directory.status()
-    (directory.path / "status").write_bytes(
-        encode([("pid", str(status.pid)), ("state", "running"), ("init", str(status.init))])
-    )
     await bench.executor.close()
+    directory = taskdir.directory(bench.state_dir, TASK)
+    status, spec = directory.status(), shim.decode((directory.path / "spec").read_bytes())
+    fields = "".join(f"{name}={each}\0" for name in spec.keys() - {"calls"} for each in spec[name])
+    (directory.path / "spec").write_text(fields)
+    (directory.path / "status").write_text(f"pid={status.pid}\0state=running\0init={status.init}\0")
     bench.executor = bench.make()
     await bench.executor.adopt()
     await bench.reached(types.TASK_STATE_RUNNING)
-    result = await bench.backend.execute(TASK, ["sh", "-c", "echo $A"])
-    assert result.out == b"b=c\n"
-    assert not bench.executor.is_alive("another")
+    assert b"service update --force" in (await bench.backend.execute(TASK, ["true"])).err
     bench.executor.stop(TASK)
     await bench.reached(types.TASK_STATE_SHUTDOWN)
+
+
+def test_result_in_the_first_format_is_read(tmp_path: Path) -> None:
+    (tmp_path / "status").write_text("pid=1\0state=ended\0code=0\0")
+    assert taskdir.TaskDirectory(tmp_path).conclude().state == types.TASK_STATE_COMPLETE

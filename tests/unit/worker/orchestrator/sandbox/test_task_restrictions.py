@@ -156,10 +156,7 @@ async def test_32_bit_program_creates_sockets(bench: Bench, tmp_path_factory: py
     assert bench.log() == "0\n"
 
 
-async def test_spec_without_a_filter_gets_the_default_one(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Release 0.1.0 wrote no `calls` field."""
+async def test_spec_without_a_filter_runs_nothing(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     original = launch_fields._privileges
 
     def earlier(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
@@ -167,7 +164,7 @@ async def test_spec_without_a_filter_gets_the_default_one(
 
     monkeypatch.setattr(launch_fields, "_privileges", earlier)
     bench.start("sh", "-c", _NAMESPACE)
-    await bench.reached(types.TASK_STATE_COMPLETE)
+    await bench.reached(types.TASK_STATE_REJECTED)
 
 
 async def test_missing_libseccomp_rejects_task_and_names_package(

@@ -138,7 +138,7 @@ class Resolvers:
         return server is not None and (not view.foreign or server.forwarder.runtime is not None)
 
     async def _start(self, sandbox_id: str, view: View) -> None:
-        """Start a sandbox's server. One that resumed with a view of release 0.3.0 lacks only its runtime."""
+        """Start a sandbox's server, or only its runtime's DNS if the server runs without it."""
         if is_new := sandbox_id not in self._servers:
             self._add_server(sandbox_id, await self._open_sockets(sandbox_id, listen), view)
         server = self._servers[sandbox_id]

@@ -269,7 +269,7 @@ class HostPorts:
 
     async def _program(self, forwards: tuple[PortForward, ...], gateway: EgressGateway) -> None:
         (address, steered), relayed = self._tunnels, self._relays.with_sources()
-        rules = port_rules(forwards, gateway.subnets, self._known, relayed, address, steered=steered)
+        rules = port_rules(forwards, gateway.subnets, relayed, address, steered=steered)
         if not forwards:
             _set_route_localnet(False)
         self.firewall = await update(self.firewall, gateway.trimmed(rules), gateway.firewall)
@@ -325,5 +325,5 @@ def _load(memory: Path) -> tuple[PortForward, ...]:
 
 
 def _encode(forwards: Iterable[PortForward]) -> bytes:
-    """Encode the forwards, without what releases cannot read: sources (0.3.0), an empty `host_ip` (0.2.0)."""
+    """Encode the forwards, without their sources and an empty `host_ip`."""
     return json.dumps([astuple(each)[: 5 if each.host_ip else 4] for each in forwards]).encode()

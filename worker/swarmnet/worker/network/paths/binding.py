@@ -21,7 +21,7 @@ log = structlog.get_logger()
 
 
 def file_beside(paths: Path) -> Path:
-    """Return the record's file. It is separate so that release 0.6.0 can read the prober's other results."""
+    """Return the record's file."""
     return paths.with_name(f"{paths.stem}-sources.json")
 
 

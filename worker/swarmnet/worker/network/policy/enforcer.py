@@ -180,7 +180,7 @@ class Enforcer:
             sockets = {name: self._sockets_of(name, only_udp=True) for name in suspects}
             commands += ruleset.expect_replies(self._review(network, suspects, sockets).expected)
         if suspects and is_new and not is_first_table:
-            with suppress(OSError):  # the table is damaged, or that of an early release
+            with suppress(OSError):  # the table is damaged
                 commands += installed.table.sever({_INHERITED: flows.read_severed(kernel.netlink)})
         if suspects:
             # The scan follows the new rules, and so sees all that the old ones have let in.

@@ -1,7 +1,7 @@
 """The worker's records of its container tasks: engine-tasks/<task id>.json in its state directory.
 
 They say which containers may run while the engine does not answer, in which boot each started, and how it
-ended. A record is written before its container is created, and removed after it. Releases up to 0.5.0 wrote
+ended. A record is written before its container is created, and removed after it. Earlier releases stored
 none, so the file `complete` says that every container has one. `answered` says that the engine has worked.
 """
 

@@ -43,7 +43,7 @@ def find_root(cache: Path, key: str) -> Path | None:
 
 
 def _layer_root(cache: Path, key: str) -> Path:
-    return cache / f"{key}.layer" / DIFF  # releases up to 0.3 would take KEY itself for a complete tree
+    return cache / f"{key}.layer" / DIFF
 
 
 def layer_sizes(root: Path) -> dict[str, int]:

@@ -36,7 +36,7 @@ _UNLIMITED: Final = "unlimited"
 _NO_MEMORY_LIMIT: Final = 1 << 62
 """cgroup v1 shows a number above this for a group without a limit."""
 ACCOUNTED: Final = "accounted"
-"""The spec field of a task that had all controllers from its start, unlike those of releases up to 0.7.0."""
+"""The spec field by which `doctor` and the packages tell a task from those of releases before 0.8.0."""
 _ALLOWED_DEVICES: Final[Mapping[int, tuple[int, ...]]] = {1: (3, 5, 7, 8, 9), 5: (0, 2), 136: ()}
 """The allowed character devices, as minor numbers by major number: null, zero, full, random and urandom; tty
 and ptmx; and all pseudoterminals, of which a task sees only its own.
