@@ -2,12 +2,13 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 
 import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.doctor import host_checks, store_health, swarm_health
+from swarmnet.cli.doctor import host_checks, leftovers, store_health, swarm_health
 from swarmnet.cli.doctor.findings import EXIT_DEGRADED, Finding, is_degraded, print_findings
 from swarmnet.cli.output.durations import now_s
 from swarmnet.cli.output.printing import table_format_option
@@ -32,6 +33,7 @@ def doctor(session: Session, *, host_only: bool, format_: str) -> None:
       swarmnet doctor
     """
     findings = list(host_checks.host_findings(session.run_dir, STATE_DIR))
+    findings += leftovers.on_host(Path(session.run_dir), Path(STATE_DIR))
     if not host_only:
         findings += _swarm(session)
     if any(each.subject == "encryption" and each.state == "ok" for each in findings):
@@ -59,6 +61,7 @@ def _swarm(session: Session) -> Iterator[Finding]:
     yield from swarm_health.findings(swarm, now_s())
     if swarm.raft.leader_id:
         yield swarm_health.versions(swarm)
+        yield from leftovers.in_swarm(session.manager, swarm.nodes)
         yield swarm_health.egress(swarm)
         yield swarm_health.key_exchange(swarm)
         request = control_pb2.GetHealthRequest()
