@@ -11,7 +11,7 @@ from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.ids import id_of_request
 from swarmnet.host.system import libc
-from swarmnet.worker.compat.store_records import new_record
+from swarmnet.worker.migrations.store_records import new_record
 
 
 class StoreEndpoints(Protocol):

@@ -34,7 +34,7 @@ from swarmnet.core.network.kvstore.records import (
     is_retained,
 )
 from swarmnet.core.network.kvstore.sealing import read_scope
-from swarmnet.worker.compat.store_records import new_record
+from swarmnet.worker.migrations.store_records import new_record
 from swarmnet.worker.network.kvstore import keyring
 from swarmnet.worker.network.kvstore.assignment import network_assignment
 
