@@ -28,7 +28,6 @@ from swarmnet.core.network.datapath.egress import (
     EGRESS,
     EgressPool,
     exhausted,
-    is_open,
     uses_open_range,
     without_address,
 )
@@ -183,9 +182,9 @@ def _sandbox_refusal(sandbox: DesiredSandbox, network_ids: Container[str], error
 def _unplug(sandbox: DesiredSandbox, network_ids: Container[str], pool: EgressPool) -> DesiredSandbox:
     """Unplug a foreign sandbox from missing networks. Their options are unknown, so it keeps its egress."""
     sandbox = sandbox.plugged_into(network_ids)
-    if not sandbox.unplugged or not (address := pool.assigned.get(sandbox_name(sandbox.id))):
+    if not sandbox.unplugged or not pool.assigned.get(sandbox_name(sandbox.id)):
         return sandbox
-    return replace(sandbox, egress=True, open_egress=sandbox.open_egress or is_open(address, pool.subnets))
+    return replace(sandbox, egress=True)
 
 
 def _egress_refusals(sandboxes: list[DesiredSandbox], host: Host) -> tuple[dict[str, str], dict[str, str]]:
