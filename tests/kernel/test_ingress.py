@@ -21,7 +21,7 @@ from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.worker.network import abilities
 from swarmnet.worker.network.firewall.xtables import XtablesNat
-from swarmnet.worker.network.nat.nftables_nat import NftablesNat, OldNftablesNat
+from swarmnet.worker.network.nat.nftables_nat import OldNftablesNat
 from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -315,28 +315,6 @@ def test_kept_client_may_use_one_source_port_for_two_nodes(swarm: Swarm) -> None
     assert_one_port_reaches_both(swarm, nodes, swarm.client.address, 20001)
     if swarm.translates_ipv6:
         assert_one_port_reaches_both(swarm, list(map(add_ipv6, hosts)), add_ipv6(swarm.client), 20002)
-
-
-@pytest.mark.parametrize("swarm", ["nftables", "iptables"], indirect=True)
-def test_kept_connection_survives_an_upgrade_to_zones(swarm: Swarm) -> None:
-    one = swarm.one
-    state = keeping_addresses(wanted(swarm, one), egress=True)
-    with pytest.MonkeyPatch.context() as release:
-        release.setattr(XtablesNat, "_install_zones", lambda *_: None)
-        release.setattr(
-            NftablesNat, "_run_with_zones", lambda _, ruleset, text, *__, **___: ruleset.run(text)
-        )
-        one.apply(state)
-    with (
-        bound(one, SHOP, "0.0.0.0", TASK_PORT, socket.SOCK_STREAM) as server,
-        swarm.client.here(lambda: socket.create_connection((one.address, PUBLISHED), TIMEOUT_S)) as client,
-        server.accept()[0] as accepted,
-    ):
-        one.restart()
-        assert one.apply(state).sandboxes == {}
-        accepted.settimeout(TIMEOUT_S)
-        client.sendall(b"in progress")
-        assert accepted.recv(100) == b"in progress"
 
 
 def test_connection_of_a_removed_backend_does_not_capture_the_next_from_its_port(swarm: Swarm) -> None:

@@ -154,7 +154,7 @@ async def test_only_the_workers_user_may_open_the_plugins_socket(
         assert stat.S_IMODE((tmp_path / client.SOCKET_NAME).stat().st_mode) == 0o600
 
 
-def test_configure_upgrades_the_file_of_0_3_0(tmp_path: Path) -> None:
+def test_configure_upgrades_the_file_of_an_earlier_release(tmp_path: Path) -> None:
     plugin = {"type": "swarmnet", "runDir": str(tmp_path), "capabilities": {"aliases": True}}
     old = {"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": "net", "plugins": [plugin]}
     (file := tmp_path / "swarmnet-net.conflist").write_text(json.dumps(old, indent=2) + "\n")
