@@ -48,7 +48,6 @@ _COMPILED_NETWORK: Final = """
 _SOURCES_ONLY: Final = " ".join(
     f"unit/core/network/gossip/test_gossip_{each}"
     for each in (
-        "seal.py::test_rotation_derives_each_cipher_once",
         "seal_limits.py::test_ciphers_are_derived_once_until_their_cache_is_full",
         "seal_limits.py::test_oldest_pair_key_is_dropped_only_for_a_new_peer",
         "seal_limits.py::test_shared_secrets_are_precomputed_for_a_limited_number_of_peers",
