@@ -17,6 +17,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.network.paths.tunnel_totals import sums_of
@@ -152,6 +153,7 @@ def hello(number: int, images: int) -> dispatcher.Hello:
         data_path_address=address,
         capabilities=types.NodeCapabilities(
             esp=True,
+            abilities=[each.present() for each in Ability],
             images=["host", *others],
             kernel="6.1.0",
             executors=["process"],

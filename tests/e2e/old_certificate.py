@@ -22,6 +22,7 @@ from tests.support.permissive import trust_all
 from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2, local_pb2, raft_pb2
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.limits import MANAGER_PORT, RAFT_PORT
 from swarmnet.core.status import TRAILER, decode
 from swarmnet.host.node.channel import node_channel
@@ -74,6 +75,7 @@ async def try_everything(identity: Identity, host: str) -> dict[str, str]:
                 request = dispatcher_pb2.WorkerMessage(
                     hello=dispatcher_pb2.Hello(
                         hostname="x",
+                        capabilities={"cluster_version": CURRENT},
                         gossip_address=f"{_UNUSED_ADDRESS}:7946",
                         data_path_address=_UNUSED_ADDRESS,
                     )
@@ -130,7 +132,7 @@ async def _raft(identity: Identity, host: str) -> str:
     member = raft_pb2.RaftMember(
         node_id=node_id, address=f"{_UNUSED_ADDRESS}:2377", raft_address=f"{_UNUSED_ADDRESS}:2374"
     )
-    hello = raft_pb2.RaftHello(member=member).SerializeToString()
+    hello = raft_pb2.RaftHello(member=member, cluster_version=CURRENT).SerializeToString()
     try:
         async with asyncio.timeout(TIMEOUT_S):
             reader, writer = await asyncio.open_connection(host, RAFT_PORT, ssl=context)

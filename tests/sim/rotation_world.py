@@ -263,7 +263,7 @@ class World:
             hostname=name,
             gossip_address=f"{worker.address}:7946",
             data_path_address=worker.address,
-            capabilities=types.NodeCapabilities(esp=True, images=["host"], cluster_version=CURRENT),
+            capabilities=local.capabilities(images=["host"]),
             pair_key=worker.pair_key.public,
             signing_key=worker.pair_key.signing_key,
         )

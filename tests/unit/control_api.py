@@ -14,6 +14,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
+from swarmnet.core.compat.version import OLDEST
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.schema import new_state
 from swarmnet.manager.control.context import Ask, ControlContext, OpenExec
@@ -109,10 +110,10 @@ def make_swarm() -> Store:
         hostname="m1",
         index=8,
         bootstrap_address="192.0.2.11:2378",
-        key_derivation=types.KEY_DERIVATION_GOSSIP,
+        capabilities={"cluster_version": OLDEST},
     )
     other_manager = types.Node(meta=types.Meta(id="node-m2"), role=types.ROLE_MANAGER, hostname="m2", index=9)
-    other_manager.key_derivation = types.KEY_DERIVATION_GOSSIP
+    other_manager.capabilities.cluster_version = OLDEST
     fill(
         store.state,
         node("w1", 1),

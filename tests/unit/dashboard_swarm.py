@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from tests.unit import local_raft
 from tests.unit.sample_swarm import NOW_S, meta
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -154,7 +155,7 @@ def _node(name: str, role: types.Role.ValueType) -> control.NodeView:
         role=role,
         state=types.NODE_STATE_READY,
         address=f"192.0.2.{name[1:]}:7946",
-        capabilities=types.NodeCapabilities(esp=True),
+        capabilities=local_raft.capabilities(),
     )
     return control.NodeView(node=node)
 

@@ -5,6 +5,9 @@ from typing import TypeVar
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core import abilities
+from swarmnet.core.abilities import Ability
+from swarmnet.core.compat.version import CURRENT, OLDEST
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
@@ -91,8 +94,24 @@ def remove(state: State, kind: type[M], id_: str) -> None:
     commit(state, decide)
 
 
+def capabilities(*rows: types.HostAbility, **fields: object) -> types.NodeCapabilities:
+    """Return the report of a current worker that has every ability, except as `rows` say."""
+    made = types.NodeCapabilities(**{"cluster_version": CURRENT, **fields})  # type: ignore[arg-type]
+    abilities.report([each.row_in(rows) or each.present() for each in Ability], made)
+    return made
+
+
+def set_ability(worker: types.Node, row: types.HostAbility) -> None:
+    """Replace one row of a worker's report."""
+    rows = [row, *(each for each in worker.capabilities.abilities if each.name != row.name)]
+    reported = capabilities(*rows)
+    for field in ("abilities", "features", "esp", "esp_reason"):
+        worker.capabilities.ClearField(field)
+    abilities.report(reported.abilities, worker.capabilities)
+
+
 def node(name: str, index: int, **fields: object) -> types.Node:
-    """Return a ready worker with ESP, the image "host" and the ID "node-NAME"."""
+    """Return a ready worker with every ability, the image "host" and the ID "node-NAME"."""
     made = types.Node(
         meta=types.Meta(id=f"node-{name}"),
         role=types.ROLE_WORKER,
@@ -101,9 +120,14 @@ def node(name: str, index: int, **fields: object) -> types.Node:
         state=types.NODE_STATE_READY,
         address=f"192.0.2.{index}:7946",
         data_path_address=f"192.0.2.{index}",
-        capabilities=types.NodeCapabilities(esp=True, images=["host"], kernel="6.1", executors=["process"]),
+        capabilities=capabilities(images=["host"], kernel="6.1", executors=["process"]),
     )
-    made.MergeFrom(types.Node(**fields))  # type: ignore[arg-type]
+    given = types.Node(**fields)  # type: ignore[arg-type]
+    if rows := given.capabilities.abilities:  # these replace the rows of their names
+        kept = [each for each in made.capabilities.abilities if each.name not in {row.name for row in rows}]
+        del made.capabilities.abilities[:]
+        made.capabilities.abilities.extend(kept)
+    made.MergeFrom(given)
     return made
 
 
@@ -129,10 +153,10 @@ def service(name: str, replicas: int = 1, networks: Iterable[str] = (), **spec: 
     return types.Service(meta=types.Meta(id=f"svc-{name}"), spec=made, spec_version=1)
 
 
-def fill(state: State, *objects: object, version: int = 0) -> None:
+def fill(state: State, *objects: object, version: int = OLDEST) -> None:
     """Store a cluster with its secrets, these objects, and the key scopes of gossip and all networks.
 
-    `version` is the cluster version. The default admits nodes of every release.
+    `version` is the cluster version.
     """
     put(
         state,
@@ -143,7 +167,9 @@ def fill(state: State, *objects: object, version: int = 0) -> None:
             rotation_deadline=duration(300),
             cluster_version=version,
         ),
-        store.ClusterSecrets(meta=types.Meta(id="cluster"), endpoint_private_key=bytes(range(32))),
+        store.ClusterSecrets(
+            meta=types.Meta(id="cluster"), endpoint_private_key=bytes(range(32)), id_key=bytes(32)
+        ),
         *objects,
     )
     scopes = [GOSSIP_SCOPE, *(each.meta.id for each in state.all(types.Network))]

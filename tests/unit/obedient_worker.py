@@ -3,17 +3,27 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
+from typing import Any
 
 from tests.support.timeouts import TIMEOUT_S
+from tests.unit import local_raft
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.assignment_deltas import Merger
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.secret import SecretBytes
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.identity import Caller, CallerRole, set_caller
 
 LOCAL_PEER = SimpleNamespace(peer=lambda: "ipv4:127.0.0.1:40000")
 """The gRPC context of a session."""
+
+
+def keys_of(index: int) -> dict[str, Any]:
+    """Return the public keys in the Hello of the worker with this index."""
+    key = PairKey(SecretBytes(bytes([index % 256]) * 32))
+    return {"pair_key": key.public, "signing_key": key.signing_key}
 
 
 class ObedientWorker:
@@ -38,12 +48,11 @@ class ObedientWorker:
         self._service = service
         fields: dict[str, object] = {
             "hostname": name,
-            "deltas": True,
             "gossip_address": f"192.0.2.{index}:7946",
             "data_path_address": f"192.0.2.{index}",
-            "capabilities": types.NodeCapabilities(esp=True, images=["host"]),
+            "capabilities": local_raft.capabilities(images=["host"]),
         }
-        self.say(hello=dispatcher.Hello(**(fields | described)))  # type: ignore[arg-type]
+        self.say(hello=dispatcher.Hello(**(keys_of(index) | fields | described)))  # type: ignore[arg-type]
         self.session = asyncio.create_task(self._run())
 
     def say(self, **message: object) -> None:

@@ -10,6 +10,7 @@ from tests.support.permissive import trust_all
 from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import raft_pb2 as raft
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.raft.member import Member, host_and_port, message_of
 from swarmnet.manager.server.peer_tls import PeerSecurity
@@ -37,7 +38,7 @@ class Peer:
         self.writer.write(raw)
 
     def greet(self, me: Member) -> None:
-        self.send(raft.RaftHello(member=message_of(me)))
+        self.send(raft.RaftHello(member=message_of(me), cluster_version=CURRENT))
 
     async def welcome(self) -> raft.RaftWelcome | None:
         """Return the next RaftWelcome without its `known` addresses, or None if the connection ended."""

@@ -6,6 +6,7 @@ from itertools import count
 from typing import Any, Final
 
 from google.protobuf.message import Message
+from tests.unit import local_raft
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import encryption_pb2 as encryption
@@ -38,8 +39,7 @@ def meta(id_: str, age_s: int = 7200) -> types.Meta:
 
 def _node(id_: str, manager_status: str = "", **fields: Any) -> control.NodeView:
     role = types.ROLE_MANAGER if manager_status else types.ROLE_WORKER
-    capabilities = types.NodeCapabilities(esp=True, images=["host"], executors=["process"], kernel="6.1.0")
-    capabilities.cluster_version = V0_9
+    capabilities = local_raft.capabilities(images=["host"], executors=["process"], kernel="6.1.0")
     described = {
         "state": types.NODE_STATE_READY,
         "capabilities": capabilities,

@@ -12,6 +12,7 @@ from tests.support.timeouts import TIMEOUT_S
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, dispatcher_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import BadToken, SwarmnetError
 from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.core.secret import SecretBytes
@@ -240,4 +241,6 @@ def assignment(*managers: StandIn, **fields: Any) -> dispatcher.Assignment:
         dispatcher.ManagerAddress(node_id=f"manager {number}", address=manager.address)
         for number, manager in enumerate(managers)
     ]
-    return dispatcher.Assignment(node_id=WORKER, node_index=1, managers=known, **fields)
+    return dispatcher.Assignment(
+        node_id=WORKER, node_index=1, managers=known, **{"cluster_version": CURRENT} | fields
+    )

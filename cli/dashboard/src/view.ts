@@ -56,7 +56,7 @@ export interface Node {
   name: string;
   role: "manager" | "worker";
   leads: boolean;
-  state: "ready" | "down" | "fenced" | "unknown";
+  state: "ready" | "down" | "unknown";
   why: string;
   availability: "active" | "pause" | "drain";
   address: string;

@@ -48,7 +48,7 @@ class Audit:
             _add_object_events(events, change)
             if change.kind is types.NetworkEndpoint and _is_used(change.old) != _is_used(change.new):
                 _add_endpoint_event(events, self._state, change)
-        for change in scopes:  # last, so that managers before 0.4.0 give the other events the same ids
+        for change in scopes:  # last, so that old log entries give their other events the same ids
             _add_skip_events(events, self._state, change)
         return events.facts()
 
@@ -104,7 +104,7 @@ def _has_returned(change: Event | None) -> bool:
 
 
 def _issued_to(state: State, scope_id: str) -> frozenset[str]:
-    """Return the nodes that a new epoch is issued to. Managers before 0.6.0 also list those that are down."""
+    """Return the nodes that a new epoch is issued to. Old log entries also list those that are down."""
     if is_enabled(state, Feature.UNREACHABLE_TASKS):
         return recipients(state, scope_id)
     return frozenset([each.meta.id for each in holders(state, scope_id)])
@@ -125,7 +125,7 @@ def _why_lost(change: Event | None) -> tuple[str, str]:
     if change.new is None:
         return "withdraw", KeyReason.NODE_REMOVED
     node = cast("types.Node", change.new)
-    if node.fenced:  # by a leader before 0.4.0
+    if node.fenced:  # only in old log entries
         return "fence", node.message or "fenced"
     if node.role == types.ROLE_MANAGER:
         return "withdraw", KeyReason.NODE_PROMOTED
@@ -152,7 +152,7 @@ def _add_scope_events(
         if new.phase == types.ROTATION_PHASE_RETIRE != old.phase:
             left_out = skipped(new.epochs[-1:])
             up = list(recipients(state, scope_id).difference(left_out))
-            # Managers before 0.4.0 always record it, and all managers must give events the same ids.
+            # Old log entries always give it, and all managers must give events the same ids.
             if up or not left_out or not is_enabled(state, Feature.OMITTED_ACKNOWLEDGE):
                 events.add(_KEY, "acknowledge", (scope_id, name, current), up, reason)
         if new.again and not old.again:

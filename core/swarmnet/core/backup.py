@@ -173,7 +173,7 @@ def _nonce(number: int, *, last: bool) -> bytes:
 
 
 def _file_key(header: BackupHeader, key: SecretBytes) -> SecretBytes:
-    """Derive the per-file key. Backups of release 0.1.0 have no random bytes and use `key` directly."""
+    """Derive the per-file key. The earliest backups have no random bytes and use `key` directly."""
     if not header.random:
         return key
     return SecretBytes(_expand(key, b"file" + header.random, KEY_BYTES))

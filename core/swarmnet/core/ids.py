@@ -46,7 +46,7 @@ def make_id(random16: bytes) -> str:
 
 
 def id_of_request(request_id: str, random16: bytes) -> str:
-    """Return the id of the object that a request creates in a cluster store, or before cluster version 0.3.
+    """Return the id of the object that a request creates in a cluster store.
 
     The caller can choose such an id; see core/store/calls.py. A request without an id gets a random one.
     """

@@ -14,7 +14,8 @@ from typing import Final, Protocol, TypeVar
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import Conflict, Internal, ResourceExhausted, SwarmnetError
+from swarmnet.core.compat.version import OLDEST
+from swarmnet.core.errors import Conflict, Internal, NoLeader, ResourceExhausted, SwarmnetError
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.store.calls import NO_CALL, Call, check_same_call
 from swarmnet.core.store.state import (
@@ -242,6 +243,7 @@ class Store:
         """Propose the transaction. Return the commit's Raft index, or None if a precondition failed."""
         if self._raft is None:
             raise Internal("this manager is not part of a swarm")
+        check_raised(transaction)
         command = transaction.command(self.now(), call.key, call.digest)
         assert command is not None, "nothing to commit"
         raw = command.SerializeToString()
@@ -261,6 +263,12 @@ class Store:
         if self._barrier is None:
             raise Internal("this manager is not part of a swarm")
         await self._barrier.wait()
+
+
+def check_raised(transaction: Transaction) -> None:
+    """Raise NoLeader unless the state is at OLDEST after this transaction, so that the raise comes first."""
+    if any(cluster.cluster_version < OLDEST for cluster in transaction.scan(types.Cluster)):
+        raise NoLeader
 
 
 def _only_allocates_index(event: Event) -> bool:

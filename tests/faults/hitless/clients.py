@@ -18,7 +18,7 @@ from tests.explore.model.routes import Flow, Route, all_routes
 from tests.explore.model.state import OUTSIDE_ADDRESS, SWARM_PORT, Model, Setup
 from tests.faults.hitless.swarm import ExperimentError, eventually
 
-from swarmnet.core.compat.version import V0_2, V0_3, V0_4
+from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.lab import Lab
 
 _CONNECTIONS: Final = 60
@@ -78,7 +78,7 @@ class Clients:
         """
         is_own = route.network and route.service == route.source.owner and route.protocol == "tcp"
         is_hairpin = route.via == route.source.host
-        return self._version >= V0_2 or not (is_own or is_hairpin or route.port == SWARM_PORT)
+        return self._version >= 2 or not (is_own or is_hairpin or route.port == SWARM_PORT)
 
     def _await_routes(self) -> None:
         routes = list(filter(self._is_supported, self._routes))

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, Unavailable
 from swarmnet.core.network.leases import Egress, Mount
 from swarmnet.worker.attach import source
@@ -68,9 +67,7 @@ class Worker:
     def __init__(self, host: Host) -> None:
         self._host, self.is_dead, self.woken = host, False, asyncio.Event()
         self.jobs: set[asyncio.Task] = set()
-        managers = source.Managers(
-            lambda call: call(host.managers), lambda: Feature.LEASES.since if host.managers.is_up else None
-        )
+        managers = source.Managers(lambda call: call(host.managers), lambda: host.managers.is_up)
         self.attacher = Attacher(
             _Records(host, self),
             self,
@@ -103,7 +100,7 @@ class Worker:
         while await self.woken.wait():
             self.woken.clear()
             if managers.is_up:
-                message = dispatcher.Assignment(cluster_version=Feature.LEASES.since)
+                message = dispatcher.Assignment()
                 for task in managers.granted.values():
                     message.tasks.add(task=task, kind=dispatcher.TASK_KIND_LEASE)
                 host.saved = split_attachments(message).leases

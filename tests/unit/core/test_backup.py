@@ -103,7 +103,7 @@ def test_unknown_format_is_named_in_the_error() -> None:
 
 @pytest.mark.parametrize(("cluster_version", "number"), [(0, 1), (2, 1), (3, 2)])
 def test_the_format_follows_the_cluster_version(cluster_version: int, number: int) -> None:
-    """Releases 0.1.0 and 0.2.0 restore only format 1."""
+    """A backup keeps the format of the state that it holds."""
     versioned = header()
     versioned.cluster_version = cluster_version
     raw = b"".join(backup.seal(versioned, b"state", KEY))

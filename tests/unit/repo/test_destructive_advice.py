@@ -98,10 +98,6 @@ REVIEWED: Final = {
         "Remove lost managers",
     ): "`--force-new-cluster` while there is a leader.",
     (
-        "manager/compat/releases.py",
-        "Upgrade it to",
-    ): "There is a leader, and another manager is too old for the request.",
-    (
         "cli/doctor/swarm_health.py",
         "Upgrade swarmnet on",
     ): "There is a leader, and the node to remove is permanently gone.",

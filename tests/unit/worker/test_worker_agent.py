@@ -18,7 +18,7 @@ from tests.unit.stand_in_manager import WORKER
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.features import Feature
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.balancing import MeshPort
 from swarmnet.core.network.datapath.desired import Desired
@@ -321,6 +321,7 @@ def assigned(*tasks: dispatcher.AssignedTask, encrypted: bool = True) -> dispatc
     made = dispatcher.Assignment(
         node_id=WORKER,
         node_index=7,
+        cluster_version=CURRENT,
         endpoint_public_key=b"k" * 32,
         gossip_peers=[dispatcher.GossipPeer(node_id=PEER, address="192.0.2.2:7946")],
         tasks=tasks,
@@ -1106,10 +1107,9 @@ async def test_error_names_each_failing_network(tmp_path: Path) -> None:
     assert await bench.agent.reconcile(1) == "network net-a: too wide. Lower it; network net-b: no room"
 
 
-@pytest.mark.parametrize("case", ["retired", "shut out", "older cluster"])
+@pytest.mark.parametrize("case", ["retired", "shut out"])
 async def test_connections_are_reset_when_a_peer_leaves_unless_it_may_be_shut_out(tmp_path, case):
     bench, message, now = Bench(tmp_path / "endpoints.json"), assigned(task(NET)), 1
-    message.cluster_version = Feature.CONNECTION_RESETS.since - (case == "older cluster")
     bench.gossip.remote = (ENDPOINT,)
     await bench.network.reconcile(split_assignment(message)[0], (), now)
     bench.gossip.remote = bench.gossip.alive = ()

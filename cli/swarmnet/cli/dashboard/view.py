@@ -55,7 +55,7 @@ class Node(TypedDict):
     name: str
     role: Literal["manager", "worker"]
     leads: bool
-    state: Literal["ready", "down", "fenced", "unknown"]
+    state: Literal["ready", "down", "unknown"]
     why: str
     """The reason why the node is not ready."""
     availability: Literal["active", "pause", "drain"]
@@ -228,11 +228,9 @@ def _natural_key(name: str) -> list[tuple[int, str]]:
 def _node(node: types.Node, tasks: list[Task], raft: Mapping[str, bool], leader: str) -> Node:
     """Return a node's entry. A manager's state comes from Raft, a worker's from its heartbeats."""
     id_ = node.meta.id
-    state: Literal["ready", "down", "fenced", "unknown"] = "unknown"
+    state: Literal["ready", "down", "unknown"] = "unknown"
     if node.role == types.ROLE_MANAGER:
         state = "ready" if raft.get(id_, True) else "down"
-    elif node.fenced:
-        state = "fenced"
     elif node.state != types.NODE_STATE_UNKNOWN:
         state = "ready" if node.state == types.NODE_STATE_READY else "down"
     return {
@@ -258,7 +256,7 @@ _AVAILABILITY: Mapping[int, Literal["active", "pause", "drain"]] = {
 def _not_ready_reason(node: types.Node) -> str:
     if node.role == types.ROLE_MANAGER:
         return "unreachable from the other managers"
-    return "missed a key rotation deadline; it has no keys and no tasks" if node.fenced else node.message
+    return node.message
 
 
 def _networks(snapshot: Snapshot) -> list[Network]:

@@ -57,7 +57,7 @@ class Source:
 
 
 def has_attributes(driver: types.LogDriver) -> bool:
-    """Report whether a file driver has an option that process tasks support only from release 0.8.0."""
+    """Report whether a file driver has an option that adds attributes to each line."""
     return driver.name in FILE_DRIVERS and any(each in driver.options for each in _ATTRIBUTE_OPTIONS)
 
 

@@ -169,7 +169,7 @@ def expand_spec(spec: types.ServiceSpec, context: TemplateContext) -> None:
     """Expand the templates in a spec's hostname, mounts and environment, in place and under one size limit.
 
     The hostname and mounts were validated earlier. A variable with an invalid template is left unchanged,
-    because release 0.1.0 had no templates and accepted any value.
+    because specs from before templates may hold any value.
     """
     left = MAX_FILLED_BYTES
 

@@ -2,12 +2,8 @@
 
 The state stores a digest of each applied call with its request id (requests.py), and the store refuses a
 different call with that id. Request ids are eventually evicted, so the id of a created object is also derived
-from the call, and a late retry still finds its object:
-
-    cluster version 0.3     HMAC(ClusterSecrets.id_key, request id and digest), which no caller can predict
-    before                  SHA-256(request id), which is where managers of 0.1.0 and 0.2.0 look for it
-
-Managers of those releases record no digest. A retry of a call that they applied is compared with the object.
+from the call, and a late retry still finds its object. The id is HMAC(ClusterSecrets.id_key, request id and
+digest), which no caller can predict.
 """
 
 import hmac
@@ -20,8 +16,8 @@ from google.protobuf.message import Message
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.ids import id_of_request, make_attachment_id, make_id
+from swarmnet.core.errors import InvalidArgument, NoLeader
+from swarmnet.core.ids import make_attachment_id, make_id
 from swarmnet.core.store.state import Object, State, Transaction
 
 M = TypeVar("M", bound=Object)
@@ -111,59 +107,35 @@ def check_same_call(state: State, call: Call) -> None:
         raise reused(call.request_id)
 
 
-def first_applied(state: State, call: Call, updated: Object) -> int:
-    """Return the Raft index at which an earlier try of this update call was applied, or 0 if none was."""
-    first = state.applied(call.key)
-    if first > updated.meta.version and not state.request_digest(call.key):
-        raise reused(call.request_id)  # an older manager applied it, and not to this object
-    return first
-
-
 def find_created(
     state: State,
     transaction: Transaction,
     call: Call,
     kind: type[M],
     *,
-    matches: Callable[[M], bool],
+    matches: Callable[[M], bool] = lambda _: True,
     random16: bytes,
 ) -> tuple[str, bool]:
     """Return the id of the object that an API call creates, and whether an earlier try already created it.
 
-    `matches` compares an existing object with the request, but only where the digest cannot identify the
-    call, because the object may have changed. Raise InvalidArgument if the id belongs to a different call.
+    `matches` compares an existing object with the part of the request that the digest omits. Raise
+    InvalidArgument if the id belongs to a different call.
     """
-    to_id = make_attachment_id if kind in (types.Task, types.NetworkEndpoint) else make_id
+    to_id = make_attachment_id if kind is types.NetworkEndpoint else make_id
     if not call.request_id:
         return to_id(random16), False
-    ids = [unkeyed := id_of_request(call.request_id, random16)]
-    # Nodes share the unkeyed ids, so a node's own digest says nothing of the object there.
-    is_remembered = not call.node_id and state.request_digest(call.key) == call.digest
-    if key := _id_key(transaction):
-        ids.insert(0, to_id(hmac.digest(key, _ID_LABEL + call.digest + call.key.encode(), "sha256")[:16]))
-    for id_ in ids:
-        if (found := transaction.get(kind, id_)) is not None:
-            is_same_call = kind is not types.Secret and (id_ != unkeyed or is_remembered)
-            if not (is_same_call or matches(found)):
-                raise reused(call.request_id)
-            return id_, True
+    held = transaction.peek(store.ClusterSecrets, transaction.cluster().meta.id)
+    if held is None or not held.id_key:
+        raise NoLeader  # a leader creates the key before it serves
+    id_ = to_id(hmac.digest(held.id_key, _ID_LABEL + call.digest + call.key.encode(), "sha256")[:16])
+    if (found := transaction.get(kind, id_)) is not None:
+        if not matches(found):
+            raise reused(call.request_id)
+        return id_, True
     if state.applied(call.key) and (kind is types.Secret or not state.request_digest(call.key)):
         # The command would be dropped as a duplicate, and nothing shows that this is the same call.
         raise InvalidArgument(
             f"request id {call.request_id!r} was already used, for a different call or a removed object",
             hint="Use a new request id.",
         )
-    return ids[0], False
-
-
-def _id_key(transaction: Transaction) -> bytes:
-    """Return the HMAC key from which new objects' ids are derived, or b"" before cluster version 0.3.
-
-    The key never changes, so only its absence is checked again at commit.
-    """
-    cluster_id = transaction.cluster().meta.id
-    held = transaction.peek(store.ClusterSecrets, cluster_id)
-    if held is not None and held.id_key:
-        return held.id_key
-    transaction.get(store.ClusterSecrets, cluster_id)
-    return b""
+    return id_, False

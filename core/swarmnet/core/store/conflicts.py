@@ -5,7 +5,7 @@ Object versions detect concurrent changes only to objects that exist. A conflict
 raises the key's version, and a command that needs the key unchanged has that version as a precondition.
 
 Keys are hashed to a fixed number of conflict rows. A collision only causes a retry. Commands and snapshots
-encode the rows as ScopeSecrets with reserved ids, because managers of 0.1.0 must apply them too.
+encode the rows as ScopeSecrets with reserved ids, as they have since state format 1.
 """
 
 from collections.abc import Callable, Iterable, Mapping

@@ -175,7 +175,7 @@ def _apply_membership(node: types.Node, member: Member | None) -> None:
 
 def _become_manager(node: types.Node) -> None:
     node.role, node.state = types.ROLE_MANAGER, types.NODE_STATE_READY
-    node.fenced, node.demoted = False, False
+    node.demoted = False
     set_node_message(node, "")
     volumes = node.capabilities.volumes.SerializeToString()
     for worker_field in (

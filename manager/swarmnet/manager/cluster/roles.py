@@ -23,7 +23,7 @@ def check_promotable(node: types.Node) -> None:
             f"node {name} is being demoted",
             hint="Wait until `swarmnet node ls` shows it ready as a worker, then promote it.",
         )
-    if node.state != types.NODE_STATE_READY or node.fenced:
+    if node.state != types.NODE_STATE_READY:
         why = f": {node.message}" if node.message else ""
         raise FailedPrecondition(
             f"node {name} is not ready and cannot become a manager{why}",

@@ -28,12 +28,8 @@ class ConfigHandlers(HandlerGroup):
         check_template(request.template_driver, request.data)
         call = call_of(request)
 
-        def matches(config: types.Config) -> bool:
-            requested = (request.name, request.data, request.template_driver)
-            return (config.name, config.data, config.template_driver) == requested
-
         def decide(transaction: Transaction) -> control.CreateConfigResponse:
-            config_id, exists = self._find_created(transaction, call, types.Config, matches)
+            config_id, exists = self._find_created(transaction, call, types.Config)
             if exists:
                 return control.CreateConfigResponse(id=config_id)
             if transaction.with_name(types.Config, request.name):

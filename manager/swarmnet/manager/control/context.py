@@ -13,7 +13,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import Conflict, InvalidArgument, NotFound, OutcomeUnknown, SwarmnetError
-from swarmnet.core.store.calls import NO_CALL, Call, find_created, first_applied
+from swarmnet.core.store.calls import NO_CALL, Call, find_created, reused
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.system import disk
 from swarmnet.manager.control.paging import by_creation, list_page
@@ -150,8 +150,8 @@ class HandlerGroup:
         state = self._store.state
         if not (first := state.applied(call.key)):
             return None
-        if not state.request_digest(call.key):
-            first_applied(state, call, find(state))
+        if not state.request_digest(call.key):  # the id of a manager's own command
+            raise reused(call.request_id)
         try:
             current = find(state)
         except NotFound, InvalidArgument:
@@ -192,7 +192,11 @@ class HandlerGroup:
         return await list_page(request, response, named or state.ids(kind), get, by_creation(state, kind))
 
     def _find_created(
-        self, transaction: Transaction, call: Call, kind: type[Created], matches: Callable[[Created], bool]
+        self,
+        transaction: Transaction,
+        call: Call,
+        kind: type[Created],
+        matches: Callable[[Created], bool] = lambda _: True,
     ) -> tuple[str, bool]:
         """Return the id of the object that a create call makes, and whether an earlier attempt created it.
 

@@ -91,7 +91,7 @@ def with_image(
         _set_image(sent, image)
     found.apply(transaction, spec, before)
     if before.HasField("sent") and spec != before:
-        record_sent_service(transaction, spec, sent)
+        record_sent_service(spec, sent)
     return spec
 
 

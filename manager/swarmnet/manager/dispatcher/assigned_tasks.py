@@ -110,7 +110,7 @@ def fill_task(state: State, task: types.Task) -> None:
     """Expand the task's templates and generic resource variables in place."""
     spec = task.spec
     if has_templates(spec) and (node := state.get(types.Node, task.node_id)) is not None:
-        with suppress(SwarmnetError):  # a hostname that release 0.1.0 accepted as plain text
+        with suppress(SwarmnetError):  # a hostname that was stored as plain text, before templates
             expand_spec(spec, task_context(task, node))
     if resources := task.generic_resources:
         spec.env.extend(variables(resources))

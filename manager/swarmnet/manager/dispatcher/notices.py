@@ -61,7 +61,7 @@ class Notices:
 
 
 def _attributes(notice: dispatcher.NodeNotice) -> dict[str, str]:
-    """Return the time of a repair as an event attribute. Workers before 0.4.0 send none."""
+    """Return the time of a repair as an event attribute, if the notice has one."""
     if notice.repaired_at.seconds:
         with suppress(ValueError, OverflowError):  # an invalid time must not cost the event
             return {"repaired-at": stamp(notice.repaired_at.seconds).ToJsonString()}

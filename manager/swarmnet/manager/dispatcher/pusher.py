@@ -177,7 +177,7 @@ class Pusher:
             return 0
         if node is None:
             session.remove(closing_message(self._store.state.get(types.Node, node_id)))
-        elif node.fenced or node.state == types.NODE_STATE_DOWN or presence_of(node) is Presence.EXCUSED:
+        elif node.state == types.NODE_STATE_DOWN or presence_of(node) is Presence.EXCUSED:
             why = f"this node was marked down: {node.message}"
             session.close(Unavailable(why, hint="The worker registers again automatically."))
         else:

@@ -78,7 +78,7 @@ def _position(node: types.Node) -> _Position:
 
 def _as_seed(node: types.Node) -> tuple[str, bytes] | None:
     """Return the node's gossip address and pair key, or None if it cannot serve as a seed."""
-    is_usable = node.state == types.NODE_STATE_READY and not node.fenced and node.address
+    is_usable = node.state == types.NODE_STATE_READY and node.address
     return (node.address, node.pair_key) if is_usable else None
 
 

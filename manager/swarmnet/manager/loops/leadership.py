@@ -1,7 +1,7 @@
 """Runs the control loops while this manager is the Raft leader, and only then."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
 import structlog
@@ -27,13 +27,15 @@ class Loops(Protocol):
 class Leadership:
     """Starts new control loops when this manager becomes the leader, and stops them when it steps down.
 
-    A start waits until the state is current and the cluster object exists, retrying until leadership is lost.
-    `running` reports whether the loops are running.
+    A start waits until the state is current, has a cluster object and is migrated, retrying until leadership
+    is lost. `running` reports whether the loops are running.
     """
 
-    def __init__(self, store: Store, make: Callable[[], Loops]) -> None:
+    def __init__(
+        self, store: Store, make: Callable[[], Loops], migrate: Callable[[Store], Awaitable[None]]
+    ) -> None:
         self._store = store
-        self._make = make
+        self._make, self._migrate = make, migrate
         self._changed = asyncio.Event()
         self._leads = False
         self.running = False
@@ -71,15 +73,16 @@ class Leadership:
                 await changes.next()
 
     async def _catch_up(self) -> None:
-        """Wait until a read barrier passes.
+        """Wait until a read barrier passes, and the state is migrated.
 
-        A barrier can fail on a busy host or before followers have answered. Only Raft's callback ends
+        Either can fail on a busy host or before followers have answered. Only Raft's callback ends
         leadership.
         """
         pause_s = _FIRST_PAUSE_S
         while True:
             try:
                 await self._store.read_barrier()
+                await self._migrate(self._store)
             except SwarmnetError as error:
                 log.warning("read barrier failed on the new leader", error=error.message, retry_in_s=pause_s)
             else:

@@ -37,7 +37,7 @@ def prepare_rollback(transaction: Transaction, service: types.Service, now: floa
         resolve_addresses(transaction, spec, service)
         resolve_ports(transaction, service.meta.id, spec, now)
         if spec.HasField("sent"):
-            record_sent_service(transaction, spec, sent_form(service.previous_spec))
+            record_sent_service(spec, sent_form(service.previous_spec))
         service.previous_spec.CopyFrom(spec)
     except SwarmnetError as error:
         raise FailedPrecondition(

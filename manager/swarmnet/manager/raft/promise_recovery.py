@@ -35,17 +35,17 @@ _EMPTY_LOG: dict[str, int] = {"last_log_index": 0, "last_log_term": 0}
 class _Answer:
     """A peer's reply to a manager that is recovering from outdated state: its term, log end and members.
 
-    `end` is None from a 0.1.0 manager. `recalls` is true if the peer is recovering too.
+    `recalls` is true if the peer is recovering too.
     """
 
     term: int
-    end: LogEnd | None
+    end: LogEnd
     members: Mapping[str, Member]
     recalls: bool
 
     @property
     def rank(self) -> tuple[int, int]:
-        return (self.end.term, self.end.index) if self.end is not None else (0, 0)
+        return self.end.term, self.end.index
 
 
 class Recovery:
@@ -133,13 +133,9 @@ class Recovery:
         reliable = [each for each in others & self._answers.keys() if not self._answers[each].recalls]
         return not self.missing or len(reliable) >= (len(members) + 1) // 2
 
-    def _finish(self, ends: Iterable[LogEnd | None]) -> None:
-        """End the recovery, and record the most recent log end among the peers: voting requires that entry.
-
-        0.1.0 managers report no log end. In that case only an entry from a later leader completes the log.
-        """
-        known = [LogEnd(self._term, 0) if end is None else end for end in ends]
-        self._journal.join_at(max(known, key=lambda end: (end.term, end.index)))
+    def _finish(self, ends: Iterable[LogEnd]) -> None:
+        """End the recovery, and record the most recent log end among the peers, which voting requires."""
+        self._journal.join_at(max(ends, key=lambda end: (end.term, end.index)))
         self._journal.sync()
         self._mark_current(self._term)
         self.done, self.missing = True, ()

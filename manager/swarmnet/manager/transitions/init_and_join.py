@@ -10,7 +10,9 @@ from typing import Final
 
 from swarmnet.api.v1 import ca_pb2, raft_pb2, raft_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT
+from swarmnet.api.v1.control_pb2 import GetClusterRequest
+from swarmnet.api.v1.control_pb2_grpc import ControlStub
+from swarmnet.core.compat.version import CURRENT, check_swarm_supported
 from swarmnet.core.errors import Internal, SwarmnetError, Unavailable
 from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.core.ids import make_id
@@ -98,6 +100,7 @@ async def join_swarm(
     )
     await asyncio.to_thread(docker_swarm.check_listener, settings.listen)  # before the swarm has this node
     enrolment = await enrol(token, addresses, request)
+    await _check_swarm(enrolment, settings.address)
     active = ActiveManager(settings, files, enrolment.identity)
 
     async def ask() -> Joined:
@@ -111,6 +114,17 @@ async def join_swarm(
 
     await start_as_member(settings, active, ask)
     return active
+
+
+async def _check_swarm(enrolment: Enrolment, own_address: str) -> None:
+    """Refuse a swarm that is too old. As a member, this manager would count for its quorum and never vote."""
+    with suppress(Unavailable):  # `join_raft` waits for a leader
+        answer = await ask_any(
+            [each for each in enrolment.managers if each != own_address],
+            lambda address: node_channel(enrolment.identity, address),
+            lambda channel: ControlStub(channel).GetCluster(GetClusterRequest(), timeout=_JOIN_TIMEOUT_S),
+        )
+        check_swarm_supported(answer.cluster.cluster_version)
 
 
 async def start_as_member(settings: Settings, active: ActiveManager, join: Join | None) -> None:

@@ -36,7 +36,7 @@ def own_identity(settings: Settings, files: ManagerFiles, now: datetime) -> Iden
     stored, why = _load(files, now)
     if stored is not None and stored.is_valid(now):
         files.remember(stored.node_id)
-        if files.spare_key() is None:  # releases 0.1.0 and 0.2.0 kept none
+        if files.spare_key() is None:  # state format 1 has none
             with suppress(OSError):  # on a full disk, retry at the next start
                 files.save(stored)
         return stored

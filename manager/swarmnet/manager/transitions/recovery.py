@@ -41,6 +41,7 @@ from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import issuing
 from swarmnet.manager.ca.tokens import TOKEN_BYTES
 from swarmnet.manager.cluster.stranded_workers import strand_workers
+from swarmnet.manager.migrations.oldest import raise_to_oldest
 from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.inventories import forget_last_networks
@@ -80,6 +81,7 @@ def become_only_manager(
     `change` may add further writes to that command.
     """
     transaction = Transaction(state)
+    raise_to_oldest(transaction, now)
     _replace_managers(transaction, me)
     mark_keys_stale(transaction)
     forget_last_networks(transaction)

@@ -12,7 +12,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.errors import Cause, FailedPrecondition
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.ids import STACK_LABEL
 from swarmnet.core.network.rules import egress_policy, policy
 from swarmnet.core.orchestrator.access_changes import describe_service_changes
@@ -28,16 +28,9 @@ def ready_workers_asked_once(monkeypatch, swarm):
     monkeypatch.setattr(confirmation, "POLICY_WAIT_S", 0.0)
 
 
-@pytest.mark.parametrize(
-    ("error", "reason"),
-    [
-        ("network policy: No space", "network policy: No space"),
-        ("this node's swarmnet-worker does not know that question", "workers before 0.4.0 cannot confirm"),
-    ],
-)
-def test_mode_change_and_check_name_the_nodes_that_do_not_confirm(run, answers, error, reason):
+def test_mode_change_and_check_name_the_nodes_that_do_not_confirm(run, answers):
     assert "earlier policy" not in run("network update --policy learn front").err
-    answers["node-w2"].error = error
+    reason = answers["node-w2"].error = "network policy: No space"
     assert W2_IS_LATE + reason in run("network update --policy enforce front").err
     assert W2_IS_LATE + reason in run("policy check web db:80", 2).err
 
@@ -164,8 +157,3 @@ def test_reworded_addition_is_no_warning(run, monkeypatch):
     run("network update --policy learn front")
     assert "web:80" not in run("service update -d --allow-from-add web:80 api").err
     assert "web:80" in run("service update -d --allow-from-rm web:80 api").err
-
-
-def test_reworded_unknown_question_means_an_older_worker(run, answers):
-    answers["node-w2"].error, answers["node-w2"].cause = "any words", Cause.UNKNOWN_QUESTION
-    assert W2_IS_LATE + "workers before" in run("network update --policy enforce front").err

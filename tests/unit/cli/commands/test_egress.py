@@ -130,11 +130,8 @@ def test_a_suggestion_stays_within_the_limit_of_rules(run, answers):
 def test_clearing_names_the_nodes_that_may_still_have_flows(run, answers):
     assert "policy is off" in run("network flows --clear --service db", 1).err
     run("service update -d --egress-policy learn db")
-    answers["node-w1"].flows.cleared = True
-    assert (
-        run("network flows --clear front").err
-        == "Warning: node w2 may still have flows: upgrade it to 0.5.0\n"
-    )
+    answers["node-w2"].error = "no answer"
+    assert run("network flows --clear front").err == "Warning: node w2 may still have flows: no answer\n"
     assert "Omit --denied" in run("network flows --clear --denied front", 1).err
 
 

@@ -14,6 +14,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import flows_pb2 as flows
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network.rules import policy
 from swarmnet.manager.orchestrator.scheduler import Scheduler
@@ -129,13 +130,23 @@ def test_invalid_rule_is_refused_with_its_position(run, swarm, rule):
 def test_policy_is_refused_where_it_would_be_ignored(run, swarm):
     assert "ingress network cannot" in run("network create --ingress -o policy=enforce mesh", 1).err
     assert "off, learn, enforce" in run("network create -o policy=deny other", 1).err
-    local.edit(swarm.state, types.Node, "node-w1", lambda n: n.capabilities.ClearField("features"))
+    local.edit(
+        swarm.state,
+        types.Node,
+        "node-w1",
+        lambda n: local.set_ability(n, Ability.NETWORK_POLICY.absent("old")),
+    )
     assert "w1 is on network front and cannot enforce" in run("network update --policy enforce front", 1).err
 
 
 def test_node_that_cannot_enforce_gets_no_task(run, swarm):
     assert "not encrypted" in run("network update --policy enforce plain").err
-    local.edit(swarm.state, types.Node, "node-w1", lambda n: n.capabilities.ClearField("features"))
+    local.edit(
+        swarm.state,
+        types.Node,
+        "node-w1",
+        lambda n: local.set_ability(n, Ability.NETWORK_POLICY.absent("old")),
+    )
     service = local.service("new", 1, ["net-plain"])
     task = types.Task(
         meta=types.Meta(id="new"),
@@ -184,12 +195,11 @@ def test_suggestions_include_former_nodes_and_removed_jobs(run, swarm, answers):
 
 def test_suggest_says_why_flows_may_be_missing(run, swarm, answers):
     run("network update --policy learn front")
-    one, two = (each.flows for each in answers.values())
-    one.archived = two.archived = True
+    two = answers["node-w2"].flows
     assert run("policy suggest front").err == "No rules to add.\n"
-    one.archived, two.unsaved, two.lost_at.seconds = False, True, 1 << 33
+    two.unsaved, two.lost_at.seconds = True, 1 << 33
     warnings = run("policy suggest front").err
-    for text in ("w1 forgets", "w2 cannot save", "w2 may have lost", "may be incomplete"):
+    for text in ("w2 cannot save", "w2 may have lost", "may be incomplete"):
         assert text in warnings
     run("node rm --force w2")
     assert "flows of removed nodes are missing" in run("policy suggest front").err

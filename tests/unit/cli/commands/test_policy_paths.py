@@ -5,6 +5,7 @@ from tests.unit import local_raft as local
 from tests.unit.cli.commands import test_policy
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.abilities import Ability
 from swarmnet.core.ids import STACK_LABEL
 
 answers, run, swarm = test_policy.answers, test_policy.run, test_policy.swarm
@@ -56,7 +57,12 @@ def test_egress_mode_is_the_services_own_and_outlasts_its_last_rule(run, swarm):
 
 
 def test_new_rules_are_refused_where_they_would_be_ignored(run, swarm):
-    local.edit(swarm.state, types.Node, "node-w1", lambda n: n.capabilities.ClearField("features"))
+    local.edit(
+        swarm.state,
+        types.Node,
+        "node-w1",
+        lambda n: local.set_ability(n, Ability.EGRESS_POLICY.absent("old")),
+    )
     assert "w1 runs service db and cannot" in run("service update -d --allow-to-add a.org db", 1).err
 
 

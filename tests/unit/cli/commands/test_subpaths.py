@@ -11,7 +11,7 @@ from swarmnet.client.old_managers import needed_feature
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.compat.version import V0_8
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.manager.server.old_leaders import check_forwardable
+from swarmnet.manager.specs.gates import check_forwardable
 
 pytestmark = pytest.mark.slow
 

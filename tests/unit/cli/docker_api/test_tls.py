@@ -12,6 +12,7 @@ from typing import TypeAlias, cast
 import pytest
 from tests.support.ports import free_port
 from tests.support.timeouts import TIMEOUT_S
+from tests.unit import local_raft as local
 from tests.unit.docker_gateway import DirectClient
 from tests.unit.manager.control.test_clients import Swarm
 
@@ -31,6 +32,7 @@ from swarmnet.cli.docker_api.listeners import (
 from swarmnet.cli.docker_api.server import serving
 from swarmnet.client.client import Client
 from swarmnet.core.errors import InvalidArgument, Unauthenticated, Unavailable
+from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.node.identity import new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.identity import CallerRole
@@ -39,6 +41,16 @@ CLUSTER = "cluster"
 Connection: TypeAlias = "tuple[asyncio.StreamReader, asyncio.StreamWriter]"
 ALICE = Peer("alice", b"certificate")
 PING = b"GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n"
+
+
+def upgraded_swarm() -> Swarm:
+    """Return a swarm that accepts the clients of `issued`, which it does not list yet."""
+    made = Swarm()
+    until = stamp(made.now + 3600)
+    local.edit(
+        made.store.state, types.Cluster, "cluster", lambda c: c.unlisted_clients_before.CopyFrom(until)
+    )
+    return made
 
 
 def issued(root: Authority, role: CallerRole, folder: Path) -> Tls:
@@ -71,7 +83,7 @@ async def ping(port: int, root: str, own: Tls | None, request: bytes = PING) -> 
 
 
 async def test_tcp_requires_a_client_certificate(tmp_path: Path) -> None:
-    fixture = Swarm()
+    fixture = upgraded_swarm()
     root = fixture.root
     server = issued(root, CallerRole.MANAGER, tmp_path)
     gateway = Gateway(cast("Client", DirectClient(fixture.api)), Engine(""), read_only=False)
@@ -98,7 +110,7 @@ def test_tcp_connections_have_keepalive() -> None:
 
 
 async def test_removed_client_is_refused(tmp_path: Path) -> None:
-    fixture = Swarm()
+    fixture = upgraded_swarm()
     root = fixture.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
     swarm = DirectClient(fixture.api)
@@ -115,7 +127,7 @@ async def test_removed_client_is_refused(tmp_path: Path) -> None:
 
 
 async def test_a_replaced_root_is_refused_and_the_new_one_needs_no_restart(tmp_path: Path) -> None:
-    fixture, new, port = Swarm(), Authority.create(CLUSTER, datetime.now(UTC)), free_port()
+    fixture, new, port = upgraded_swarm(), Authority.create(CLUSTER, datetime.now(UTC)), free_port()
     server, old_client = (
         issued(fixture.root, role, tmp_path) for role in (CallerRole.MANAGER, CallerRole.CLIENT)
     )
@@ -172,7 +184,7 @@ def send_and_half_close(port: int, root: str, own: Tls, data: bytes) -> bytes:
 
 
 async def test_response_is_delivered_after_a_tls_half_close(tmp_path: Path) -> None:
-    fixture = Swarm()
+    fixture = upgraded_swarm()
     root = fixture.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
     port, large = free_port(), bytes(range(256)) * 10_000
@@ -207,7 +219,7 @@ STREAMS = {
 
 @pytest.mark.parametrize("what", STREAMS)
 async def test_removing_a_client_ends_its_streams_with_a_reason(what: str, tmp_path: Path) -> None:
-    fixture = Swarm()
+    fixture = upgraded_swarm()
     root = fixture.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
     swarm = DirectClient(fixture.api)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit import sample_swarm
+from tests.unit import local_raft, sample_swarm
 from tests.unit.fake_swarm import Host, make_host
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -20,6 +20,7 @@ from swarmnet.cli.doctor import host_checks
 from swarmnet.cli.doctor.conditions import condition_findings
 from swarmnet.cli.doctor.findings import Finding
 from swarmnet.cli.doctor.swarm_health import Swarm, egress, findings, host_findings, versions
+from swarmnet.core.abilities import esp_row
 from swarmnet.core.errors import Unavailable
 
 NOW_S = sample_swarm.NOW_S
@@ -37,7 +38,7 @@ def make_swarm(**changed: object) -> Swarm:
     """Return a healthy swarm with one manager and one worker, with the `changed` fields replaced."""
     member = control.RaftMemberStatus(node_id="m", hostname="m1", reachable=True)
     raft = control.RaftStatus(leader_id="m", members=[member])
-    able = types.NodeCapabilities(esp=True)
+    able = local_raft.capabilities()
     worker = types.Node(
         hostname="w1", role=types.ROLE_WORKER, state=types.NODE_STATE_READY, capabilities=able
     )
@@ -73,10 +74,9 @@ def test_node_that_a_rotation_skipped_is_reported_with_network_and_cause() -> No
     assert problems_of(swarm) == {"keys": "the key of net was rotated without w1: MTU too large"}
 
 
-@pytest.mark.parametrize("fenced", [False, True])
-def test_refused_worker_is_shown_with_its_remedy_instead_of_removal(fenced: bool) -> None:
+def test_refused_worker_is_shown_with_its_remedy_instead_of_removal() -> None:
     swarm, message = make_swarm(), "refused: its key is not listed. Accept its certificate."
-    swarm.workers[0].MergeFrom(types.Node(state=types.NODE_STATE_DOWN, message=message, fenced=fenced))
+    swarm.workers[0].MergeFrom(types.Node(state=types.NODE_STATE_DOWN, message=message))
     (finding,) = (each for each in findings(swarm, NOW_S) if each.subject == "workers")
     assert message in finding.message
     assert "node rm" not in finding.fix
@@ -143,7 +143,7 @@ def test_doctor_names_the_nodes_that_need_an_upgrade(
 
 
 def test_missing_esp_is_a_warning_only_with_encrypted_networks() -> None:
-    cannot = types.NodeCapabilities(esp_reason="no ESP\nLoad the kernel module: esp4")
+    cannot = local_raft.capabilities(esp_row("no ESP\nLoad the kernel module: esp4"))
     node = types.Node(
         hostname="w1", role=types.ROLE_WORKER, state=types.NODE_STATE_READY, capabilities=cannot
     )
@@ -157,6 +157,7 @@ def test_missing_esp_is_a_warning_only_with_encrypted_networks() -> None:
 
 def test_overdue_certificate_renewal_is_a_problem() -> None:
     node = types.Node(hostname="w1", role=types.ROLE_WORKER, state=types.NODE_STATE_READY)
+    node.capabilities.CopyFrom(local_raft.capabilities())
     node.certificate_expires_at.FromSeconds(NOW_S + 86400 * 20)
     assert problems_of(make_swarm(nodes=[control.NodeView(node=node)])) == {}
     node.certificate_expires_at.FromSeconds(NOW_S + 86400 * 3)

@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+from tests.unit import local_raft
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
@@ -16,7 +17,7 @@ WHY = "no interface here has 192.0.2.1"
 
 
 def _node(state: types.NodeState.ValueType) -> types.Node:
-    capabilities = types.NodeCapabilities(esp=True, unreachable=WHY)
+    capabilities = local_raft.capabilities(unreachable=WHY)
     return types.Node(hostname="w1", role=types.ROLE_WORKER, state=state, capabilities=capabilities)
 
 

@@ -1,4 +1,4 @@
-"""Clients move from the key table to their own table once the cluster version allows."""
+"""Clients move from the key table to their own table."""
 
 import pytest
 from tests.unit import local_raft as local
@@ -6,9 +6,8 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.legacy_clients import legacy_rows, migrate_clients
-from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.errors import AlreadyExists
-from swarmnet.core.identity.clients import add_client, clients, is_client_accepted, put_client, remove_client
+from swarmnet.core.identity.clients import add_client, clients, is_client_accepted, remove_client
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
@@ -22,9 +21,9 @@ def client(name: str, key_bytes: int = 0) -> types.Client:
 
 def old_swarm(*listed: types.Client) -> State:
     state = new_state()
-    local.fill(state, version=V0_2)
+    local.fill(state)
     for each in listed:
-        local.commit(state, lambda t, each=each: put_client(t, each))
+        local.put(state, store.ScopeSecrets(meta={"id": f"client/{each.id}"}, client=each))
     return state
 
 
@@ -34,22 +33,10 @@ def is_rejected(state: State, transaction: Transaction) -> bool:
     return isinstance(state.apply(state.index + 1, command.SerializeToString()), Rejected)
 
 
-def test_commands_do_not_name_the_client_table_while_older_managers_may_run() -> None:
-    transaction = Transaction(old_swarm(client("alice")))
-    assert not migrate_clients(transaction)
-    add_client(transaction, client("bob"), local.NOW)
-    remove_client(transaction, client("alice"))
-    command = transaction.command(stamp(local.NOW))
-    assert command is not None
-    assert {each.WhichOneof("object") for each in command.changes} == {"scope_secrets"}
-    assert {each.kind for each in command.preconditions} == {"scope_secrets", "cluster"}
-
-
 @pytest.mark.parametrize(("count", "key_bytes"), [(300, 0), (8, MAX_COMMAND_BYTES // 6)])
 def test_all_clients_stay_listed_between_batches(count: int, key_bytes: int) -> None:
     listed = [client(f"c{number}", key_bytes) for number in range(count)]
     state, batches = old_swarm(*listed), 0
-    local.set_version(state, V0_3)
     while local.commit(state, migrate_clients):
         batches += 1
         assert clients(Transaction(state), local.NOW) == listed
@@ -59,7 +46,6 @@ def test_all_clients_stay_listed_between_batches(count: int, key_bytes: int) -> 
 
 def test_unmigrated_client_keeps_its_name_and_moves_when_it_changes() -> None:
     state = old_swarm(client("alice"))
-    local.set_version(state, V0_3)
     with pytest.raises(AlreadyExists):
         add_client(Transaction(state), types.Client(id="other", name="alice"), local.NOW)
     local.commit(state, lambda t: remove_client(t, client("alice")))
@@ -69,16 +55,7 @@ def test_unmigrated_client_keeps_its_name_and_moves_when_it_changes() -> None:
 
 def test_migration_cannot_undo_a_concurrent_removal() -> None:
     state = old_swarm(client("alice"))
-    local.set_version(state, V0_3)
     migration = Transaction(state)
     migrate_clients(migration)
     local.commit(state, lambda t: remove_client(t, client("alice")))
     assert is_rejected(state, migration)
-
-
-def test_write_to_the_key_table_is_rejected_if_the_version_rises_first() -> None:
-    state = old_swarm()
-    late = Transaction(state)
-    remove_client(late, client("alice"))
-    local.set_version(state, V0_3)
-    assert is_rejected(state, late)

@@ -74,35 +74,20 @@ def test_task_reason_follows_the_last_writer(reason, released):
     assert reason_of(task) == types.TASK_REASON_NO_NODE
 
 
-@pytest.mark.parametrize(
-    ("cause", "released", "http"),
-    [
-        (Cause.IMMUTABLE_FIELD, "renaming services is not supported", 501),
-        (Cause.IMMUTABLE_FIELD, "service mode change is not allowed", 501),
-        (Cause.NOT_LOCKED, "swarm is not locked", 409),
-    ],
-)
-def test_docker_status_follows_the_cause_even_of_a_shortened_error(cause, released, http):
+@pytest.mark.parametrize(("cause", "http"), [(Cause.IMMUTABLE_FIELD, 501), (Cause.NOT_LOCKED, 409)])
+def test_docker_status_follows_the_cause_even_of_a_shortened_error(cause, http):
     refusal = status.refusal_of(FailedPrecondition("x" * 9000).with_details(cause=cause, ref="x" * 9000))
     assert len(refusal.trailers[0][1]) < 4000
     assert status_of(status.error_in(refusal.trailers)) == http
-    assert status_of(FailedPrecondition(released)) == http
 
 
-def test_missing_object_is_known_from_any_release():
-    coded = NotFound("no such thing: ").with_details(kind="network", ref="host")
-    for error in coded, NotFound("network host not found"):
-        assert wording.is_missing(error, "host")
-        assert wording.is_missing_network(error, "host")
-        assert not wording.is_missing(error, "thing")
-        assert not wording.is_missing_network(error, "bridge")
-        assert not wording.ignored_log_refs(error)
-    assert wording.ignored_log_refs(NotFound("no such task or service: "))
-
-
-def test_older_managers_additions_are_recognized():
-    assert wording.is_addition("service db gains the allow-from rule web:80", "db")
-    assert not wording.is_addition("service db regains the allow-from rule web:80", "db")
+def test_missing_object_is_known_by_its_details():
+    error = NotFound("no such thing: ").with_details(kind="network", ref="host")
+    assert wording.is_missing(error, "host")
+    assert wording.is_missing_network(error, "host")
+    assert not wording.is_missing(error, "thing")
+    assert not wording.is_missing_network(error, "bridge")
+    assert wording.is_missing(NotFound("no such volume: data"), "data")
 
 
 def test_older_leaders_message_on_a_new_task_means_that_it_lacks_an_address():

@@ -6,7 +6,6 @@ from tests.unit.local_raft import NOW
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.errors import AlreadyExists, InvalidArgument, ResourceExhausted
 from swarmnet.core.identity import clients
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, CLOCK_SKEW_S
@@ -15,10 +14,10 @@ from swarmnet.core.store.state import Rejected, Transaction
 from swarmnet.core.text.timestamps import stamp
 
 
-@pytest.fixture(params=[V0_2, V0_3])
-def state(request):
+@pytest.fixture
+def state():
     state = new_state()
-    local.fill(state, version=request.param)
+    local.fill(state)
     return state
 
 

@@ -7,7 +7,7 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.identity.clients import add_client
 from swarmnet.core.orchestrator.references import services_using
 from swarmnet.core.schema import new_state
@@ -84,10 +84,10 @@ def commit_concurrently(state: State, *decisions: Decision) -> list[bool]:
     return [isinstance(each, Applied) for each in outcomes]
 
 
-@pytest.fixture(params=[V0_2, V0_3])
-def state(request: pytest.FixtureRequest) -> State:
+@pytest.fixture
+def state() -> State:
     made = new_state()
-    cluster = types.Cluster(meta=types.Meta(id="cluster"), cluster_version=request.param)
+    cluster = types.Cluster(meta=types.Meta(id="cluster"), cluster_version=CURRENT)
     local.put(made, cluster, local.network("a"), local.node("w1", 1))
     return made
 
@@ -133,7 +133,7 @@ def test_precondition_count_does_not_grow_with_the_state(state: State) -> None:
 
 
 def snapshot_of_release_0_1(raw: bytes) -> store.Snapshot:
-    """Return the snapshot that release 0.1.0 keeps of a command, in which conflict rows are plain objects."""
+    """Return the snapshot of a command in which conflict rows are plain objects, as in format 1."""
     command, kept = store.Command.FromString(raw), store.Snapshot()
     for change in command.changes:
         kept.objects.add().CopyFrom(change)

@@ -14,18 +14,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.compat.version import (
     CURRENT,
+    OLDEST,
     UNKNOWN,
-    V0_1,
-    V0_2,
-    V0_3,
-    V0_4,
-    V0_5,
-    V0_6,
-    V0_7,
-    V0_8,
     cluster_version,
     format_version,
-    supported_version,
 )
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
@@ -39,30 +31,18 @@ from swarmnet.manager.store import Store
 
 
 def manager(name: str, version: int) -> types.Node:
-    """Return a manager's node as that release records it."""
-    node = types.Node(meta=types.Meta(id=name), hostname=name, role=types.ROLE_MANAGER)
-    if version:
-        node.certificate_expires_at.seconds = 1
-    if version >= V0_2:
-        node.key_derivation = types.KEY_DERIVATION_GOSSIP
-    if version >= V0_3:
-        node.capabilities.cluster_version = version
-    return node
+    return node(name, version, role=types.ROLE_MANAGER)
 
 
 def worker(name: str, version: int, **fields: Any) -> types.Node:
-    """Return a worker's node as that release records it."""
-    node = types.Node(meta=types.Meta(id=name), hostname=name, role=types.ROLE_WORKER, **fields)
-    if version:
-        node.data_path_address = "192.0.2.1"
-    if version >= V0_2:
-        node.pair_key = bytes(32)
-    if version >= V0_3:
-        node.capabilities.cluster_version = version
-    return node
+    return node(name, version, role=types.ROLE_WORKER, **fields)
 
 
-def swarm(*nodes: types.Node, version: int = UNKNOWN) -> State:
+def node(name: str, version: int, **fields: Any) -> types.Node:
+    return types.Node(meta={"id": name}, hostname=name, capabilities={"cluster_version": version}, **fields)
+
+
+def swarm(*nodes: types.Node, version: int = OLDEST) -> State:
     state = new_state()
     local.fill(state, *nodes, version=version)
     return state
@@ -78,22 +58,15 @@ def test_the_current_version_is_that_of_the_release() -> None:
     assert project["version"].startswith(f"{format_version(CURRENT)}.")
 
 
-@pytest.mark.parametrize("version", [UNKNOWN, V0_1, V0_2, V0_3])
-def test_supported_version_is_inferred_for_each_release(version: int) -> None:
-    assert supported_version(manager("m", version)) == supported_version(worker("w", version)) == version
-
-
 @pytest.mark.parametrize(
     ("other", "expected"),
     [
-        (worker("w", V0_3), V0_3),
         (worker("w", CURRENT + 1), CURRENT),
-        (worker("w", V0_2), V0_2),
-        (worker("w", V0_2, state=types.NODE_STATE_DOWN), V0_2),
-        (worker("w", V0_1), V0_1),
-        (worker("w", UNKNOWN), V0_1),
-        (manager("m2", V0_2), V0_2),
-        (manager("m2", UNKNOWN), V0_1),
+        (worker("w", OLDEST), OLDEST),
+        (worker("w", OLDEST, state=types.NODE_STATE_DOWN), OLDEST),
+        (worker("w", UNKNOWN), OLDEST),
+        (manager("m2", OLDEST), OLDEST),
+        (manager("m2", UNKNOWN), OLDEST),
     ],
 )
 def test_version_rises_to_what_every_node_supports(other: types.Node, expected: int) -> None:
@@ -105,26 +78,26 @@ def test_version_rises_to_what_every_node_supports(other: types.Node, expected: 
     assert events[-1] == format_version(CURRENT)
 
 
-@pytest.mark.parametrize("version", [V0_2, V0_3])
+@pytest.mark.parametrize("version", [OLDEST, CURRENT])
 def test_version_never_falls(version: int) -> None:
-    state = swarm(manager("m1", V0_3), manager("m2", UNKNOWN), worker("w", V0_1), version=version)
+    state = swarm(manager("m1", CURRENT), manager("m2", UNKNOWN), worker("w", OLDEST - 1), version=version)
     assert settled(state) == version
 
 
 def test_raft_connection_overrides_a_managers_recorded_version() -> None:
     """m2 was downgraded under an old leader, which left its record as it was."""
-    state = swarm(manager("m1", V0_2), manager("m2", V0_3))
-    assert settled(state, m1=V0_3, m2=0) == V0_2
-    assert settled(state, m1=V0_3, m2=V0_3) == V0_3
+    state = swarm(manager("m1", OLDEST), manager("m2", CURRENT))
+    assert settled(state, m1=CURRENT, m2=OLDEST) == OLDEST
+    assert settled(state, m1=CURRENT, m2=CURRENT) == CURRENT
 
 
 @pytest.mark.parametrize("rise_first", [True, False])
 def test_old_node_cannot_join_while_the_version_rises(rise_first: bool) -> None:
-    state = swarm(manager("m1", V0_3), version=V0_2)
+    state = swarm(manager("m1", CURRENT), version=OLDEST)
     rise, admission = Transaction(state), Transaction(state)
     VersionMonitor(lambda _: None).plan(rise, local.NOW)
-    guard_admission(admission, V0_2)
-    admission.put(worker("w", V0_2))
+    guard_admission(admission, OLDEST)
+    admission.put(worker("w", OLDEST))
     commands = [each.command(stamp(local.NOW)) for each in (rise, admission)[:: 1 if rise_first else -1]]
     first, second = (each.SerializeToString() for each in commands if each is not None)
     local.apply(state, first)
@@ -134,22 +107,22 @@ def test_old_node_cannot_join_while_the_version_rises(rise_first: bool) -> None:
 @pytest.mark.parametrize(
     ("version", "other", "of_managers", "of_all"),
     [
-        (V0_1, manager("m2", V0_1), False, False),
-        (V0_1, worker("w", V0_1), True, False),
-        (V0_2, manager("m2", UNKNOWN), True, True),
+        (OLDEST, manager("m2", OLDEST), False, False),
+        (OLDEST, worker("w", OLDEST), True, False),
+        (CURRENT, manager("m2", UNKNOWN), True, True),
     ],
     ids=["an old manager", "an old worker", "a manager that was just promoted"],
 )
 def test_features(version: int, other: types.Node, of_managers: bool, of_all: bool) -> None:
-    state = swarm(manager("m1", V0_3), other, version=version)
+    state = swarm(manager("m1", CURRENT), other, version=version)
     for view in (state, Transaction(state)):
-        assert is_enabled(view, Feature.SPEC_OPTIONS) is of_managers
-        assert is_enabled(view, Feature.PAIR_KEYS_REQUIRED) is of_all
+        assert is_enabled(view, Feature.LOADED_BUILDS) is of_managers
+        assert is_enabled(view, Feature.SINGLE_WRITERS) is of_all
 
 
 @pytest.mark.parametrize(
     ("version", "format_"),
-    [(V0_2, 1), (V0_3, 2), (V0_4, 3), (V0_5, 4), (V0_6, 5), (V0_7, 6), (V0_8, 7), (CURRENT, 8)],
+    [(0, 1), (2, 1), (3, 2), (4, 3), (5, 4), (6, 5), (7, 6), (8, 7), (CURRENT, 8)],
 )
 async def test_manager_applies_the_version_to_raft_and_its_directory(
     tmp_path: Path, version: int, format_: int
@@ -161,5 +134,5 @@ async def test_manager_applies_the_version_to_raft_and_its_directory(
     following = asyncio.create_task(follow_version(store, wire, tmp_path))
     await asyncio.sleep(0)
     await cancel_and_wait(following)
-    assert wire.min_version == version
+    assert wire.min_version == max(version, OLDEST)
     assert json.loads((tmp_path / RELEASE_FILE).read_text())["format"] == format_

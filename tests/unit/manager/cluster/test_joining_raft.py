@@ -6,14 +6,15 @@ import grpc.aio
 import pytest
 from tests.support.ports import silent_address
 from tests.support.timeouts import TIMEOUT_S
+from tests.unit.manager.daemons import hosts
 from tests.unit.manager.server.test_access import claim_of, metadata_of
 from tests.unit.manager.wired_swarm import call, manager_on, request_for, responses, status_of
 from tests.unit.raft_peer import Peer
 from tests.unit.stand_in_manager import WORKER, StandIn
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
-from swarmnet.core.compat.version import CURRENT, V0_2
-from swarmnet.core.errors import ResourceExhausted
+from swarmnet.core.compat.version import CURRENT, V0_7, check_swarm_supported
+from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.host.aio import reachability
 from swarmnet.host.node.enrol import Enrolment
 from swarmnet.manager.identity import CallerRole
@@ -54,7 +55,7 @@ async def test_join_skips_a_manager_whose_host_is_silent(monkeypatch: pytest.Mon
     ("kind", "version", "status"),
     [
         ("new manager", CURRENT, "RESOURCE_EXHAUSTED"),
-        ("new manager", V0_2, "FAILED_PRECONDITION"),
+        ("new manager", V0_7, "FAILED_PRECONDITION"),
         ("removed manager", CURRENT, "PERMISSION_DENIED"),
         ("demoted manager", CURRENT, "PERMISSION_DENIED"),
         ("unlisted manager", CURRENT, "UNAUTHENTICATED"),
@@ -113,3 +114,14 @@ async def test_former_manager_cannot_act_for_a_member_by_forwarding(wired, kind)
         }
     assert found == dict.fromkeys(requests, "PERMISSION_DENIED")
     assert manager_on(wired.leader).peers.is_member(member.node_id)
+
+
+@pytest.mark.slow
+async def test_manager_does_not_become_a_member_of_a_swarm_that_is_too_old(tmp_path, monkeypatch):
+    monkeypatch.setattr(init_and_join, "check_swarm_supported", lambda v: check_swarm_supported(v - 2))
+    async with hosts(tmp_path) as (leader, joiner):
+        await leader.init()
+        with pytest.raises(FailedPrecondition, match=r"the swarm is too old .* 0\.8\.0 first"):
+            await joiner.join((await leader.tokens()).manager, leader.bootstrap)
+        assert joiner.state == "inactive"
+        await leader.tokens()  # it still has its quorum

@@ -21,6 +21,7 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.daemon.directories import claim
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
+from swarmnet.manager.migrations.oldest import migrate_some
 from swarmnet.manager.orchestrator.allocator import Allocator
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 from swarmnet.manager.settings import Settings
@@ -72,6 +73,8 @@ def check_contents(state: State, release: str) -> None:
 
 
 def upgrade_all_nodes(state: State) -> None:
+    while local.commit(state, lambda transaction: migrate_some(transaction, local.NOW)):
+        pass
     for node_id in state.ids(types.Node):
         local.edit(state, types.Node, node_id, lambda n: setattr(n.capabilities, "cluster_version", CURRENT))
     local.settle(state, VersionMonitor(lambda _: None).plan)

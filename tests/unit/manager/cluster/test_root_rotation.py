@@ -15,6 +15,7 @@ from tests.unit.control_api import FakeManagers, make_api, make_swarm
 from swarmnet.api.v1 import ca_pb2, control_pb2
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.certificates import digest_of, is_anchored
 from swarmnet.core.identity.clients import is_locked_out, put_client
@@ -411,7 +412,10 @@ async def test_joining_node_counts_as_rotated() -> None:
     service = BootstrapService(made, Issuer(made, list), lambda: A.root_pem, refused=ignore)
     token = token_of(WORKER, cluster(made.state), held(made.state))
     request = ca_pb2.IssueCertificateRequest(
-        token=token.text(), csr_pem=signing_request(new_key()).decode(), hostname="w2"
+        token=token.text(),
+        csr_pem=signing_request(new_key()).decode(),
+        hostname="w2",
+        cluster_version=CURRENT,
     )
     answer = await service.IssueCertificate(request, CONTEXT)
     assert is_anchored(answer.certificate_pem.encode(), A.root_pem)

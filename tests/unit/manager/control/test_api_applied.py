@@ -161,17 +161,6 @@ async def test_silent_worker_is_named_before_the_calls_deadline(swarm):
     assert (await swarm.confirm(3600, context))["w2"] == "it has not answered in time"
 
 
-@pytest.mark.parametrize(
-    ("error", "reason"),
-    [("", "before 0.5.0 cannot confirm endpoints"), ("it does not know that question", "before 0.4.0")],
-)
-async def test_older_worker_is_named_without_a_wait(swarm, error, reason):
-    swarm.canned[W2] = dispatcher.Answer(error=error)
-    unconfirmed = await swarm.confirm(3600)
-    assert unconfirmed.keys() == {"w2"}
-    assert reason in unconfirmed["w2"]
-
-
 async def test_former_leader_blames_no_node(swarm, monkeypatch):
     async def deposed(*_):
         raise NotLeader("this manager is not the leader")

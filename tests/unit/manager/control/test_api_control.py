@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, cast
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from tests.support.timeouts import TIMEOUT_S
+from tests.unit import local_raft as local
 from tests.unit.control_api import (
     NO_CONTEXT,
     FakeManagers,
@@ -21,6 +22,7 @@ from tests.unit.local_raft import PERIOD_S, put, settle
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.abilities import esp_row
 from swarmnet.core.backup import unseal
 from swarmnet.core.errors import (
     AlreadyExists,
@@ -249,7 +251,7 @@ async def test_service_on_an_encrypted_network_warns_if_no_node_supports_esp(
     for node in list(swarm.state.all(types.Node)):
         changed = types.Node()
         changed.CopyFrom(node)
-        changed.capabilities.esp = False
+        local.set_ability(changed, esp_row("no ESP"))
         put(swarm.state, changed)
     spec = types.ServiceSpec(name="new", image="host", networks=["front"])
     created = await api.CreateService(control.CreateServiceRequest(spec=spec), NO_CONTEXT)

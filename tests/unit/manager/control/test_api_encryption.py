@@ -79,13 +79,6 @@ async def test_all_nodes_of_the_networks_are_queried(networks: list[str], api: C
     assert (silent.hostname, silent.error) == ("w2", "it has no session")
 
 
-async def test_manager_sums_tunnels_if_a_worker_does_not(api: Control, nodes: Nodes) -> None:
-    answer = await api.GetEncryption(control.GetEncryptionRequest(summed=True), NO_CONTEXT)
-    assert [question.encryption.summed for question, _ in nodes.queries] == [True]
-    (network,) = answer.nodes[0].networks
-    assert (list(network.tunnels), network.sums) == ([], encryption.TunnelSums(epochs=[1], tunnels=1))
-
-
 async def test_all_nodes_of_a_network_probe_each_other(api: Control, nodes: Nodes) -> None:
     answer = await api.VerifyEncryption(control.VerifyEncryptionRequest(network="front"), NO_CONTEXT)
     ((question, targets),) = nodes.queries

@@ -164,7 +164,7 @@ REFUSALS: list[tuple[str, Call, type[SwarmnetError], str, str]] = [
         create_service(image="my-image"),
         FailedPrecondition,
         "no node has the image my-image",
-        "host",
+        "swarmnet image load",
     ),
     (
         "service on unknown network",

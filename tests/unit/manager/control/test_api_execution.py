@@ -13,7 +13,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound, NotSupportedHere
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, NotFound
 
 
 @pytest.fixture
@@ -92,8 +92,6 @@ async def test_session_runs_on_the_tasks_node_and_its_event_omits_arguments() ->
 
     async def talk(node_id: str, spec: ExecSpec, inputs: object) -> AsyncGenerator[ExecOutput]:
         sessions.append((node_id, spec.ref, *spec.command))
-        if spec.user == "old":
-            raise NotSupportedHere("the task's node runs swarmnet-worker 0.1.0")
         if spec.user == "nobody":
             raise FailedPrecondition("cannot run as nobody")
         yield ExecOutput(exit_code=3)
@@ -112,26 +110,5 @@ async def test_session_runs_on_the_tasks_node_and_its_event_omits_arguments() ->
     assert "secret" not in str(event)
     with pytest.raises(FailedPrecondition, match="in task abc: cannot run as nobody"):
         await run(user="nobody")
-    with pytest.raises(NotSupportedHere) as refused:
-        await run(user="old")
-    assert "Upgrade swarmnet-worker on w1" in refused.value.hint
     with pytest.raises(InvalidArgument, match="cannot have stdin or a TTY"):
         await run(detach=True, tty=True)
-
-
-async def test_session_without_options_falls_back_on_an_older_worker() -> None:
-    swarm = make_swarm()
-    meta = types.Meta(id="abc")
-    state = types.TASK_STATE_RUNNING
-    put(swarm.state, types.Task(meta=meta, service_id="svc-web", slot=1, node_id="node-w1", state=state))
-
-    async def talk(node_id: str, spec: ExecSpec, inputs: object) -> AsyncGenerator[ExecOutput]:
-        raise NotSupportedHere("the task's node runs swarmnet-worker 0.1.0")
-        yield
-
-    async def requests() -> AsyncGenerator[ExecInput]:
-        yield ExecInput(spec=ExecSpec(ref="web.1", command=["ls"]))
-
-    api = make_api(swarm, FakeManagers(), echo_command, talk)
-    written = [each async for each in api.ExecSession(requests(), NO_CONTEXT)]
-    assert written == [ExecOutput(out=b"abc ls"), ExecOutput(err=b""), ExecOutput(exit_code=3)]

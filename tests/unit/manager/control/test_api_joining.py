@@ -11,7 +11,7 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 from swarmnet.api.v1 import ca_pb2, control_pb2
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3, supported_version
+from swarmnet.core.compat.version import CURRENT, OLDEST, supported_version
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.orchestrator.constraints import allowed
 from swarmnet.core.schema import new_state
@@ -23,7 +23,6 @@ from swarmnet.manager.server.bootstrap import BootstrapService, Issuer
 from swarmnet.manager.store import Store
 
 JOINERS = 50
-OF_0_2 = {"key_derivation": types.KEY_DERIVATION_GOSSIP}
 
 
 class SlowRaft(local.LocalRaft):
@@ -72,7 +71,8 @@ async def test_concurrent_joins_get_distinct_indexes() -> None:
     token = token_of(types.ROLE_WORKER, cluster, secrets).text()
     csr = signing_request(new_key()).decode()
     requests = [
-        ca_pb2.IssueCertificateRequest(token=token, csr_pem=csr, hostname=f"w{n}") for n in range(JOINERS)
+        ca_pb2.IssueCertificateRequest(token=token, csr_pem=csr, hostname=f"w{n}", cluster_version=CURRENT)
+        for n in range(JOINERS)
     ]
     await asyncio.gather(*(service.IssueCertificate(each, NO_CONTEXT) for each in requests))
     assert {each.index for each in made.state.all(types.Node)} == set(range(1, JOINERS + 1))
@@ -87,7 +87,7 @@ async def joined(made: Store, hostname: str, **fields: Any) -> types.Node:
         token=token_of(fields.get("role", types.ROLE_WORKER), cluster, secrets).text(),
         csr_pem=signing_request(new_key()).decode(),
         hostname=hostname,
-        **fields,
+        **{"cluster_version": CURRENT} | fields,
     )
     service = BootstrapService(made, Issuer(made, list), lambda: b"", refused=ignore)
     answer = await service.IssueCertificate(request, NO_CONTEXT)
@@ -96,23 +96,24 @@ async def joined(made: Store, hostname: str, **fields: Any) -> types.Node:
     return node
 
 
+@pytest.mark.parametrize("role", [types.ROLE_WORKER, types.ROLE_MANAGER])
 @pytest.mark.parametrize(
-    ("version", "too_old", "accepted"),
+    ("version", "too_old", "step"),
     [
-        (V0_3, {}, {"cluster_version": V0_3}),
-        (V0_3, {"role": types.ROLE_MANAGER, **OF_0_2}, {"role": types.ROLE_MANAGER, "cluster_version": V0_3}),
-        (V0_2, {"role": types.ROLE_MANAGER}, {"role": types.ROLE_MANAGER, **OF_0_2}),
+        (OLDEST, 0, "to swarmnet 0.8.0 first, or stop the whole cluster"),
+        (OLDEST, OLDEST - 1, "to swarmnet 0.8.0 first, or stop the whole cluster"),
+        (CURRENT, OLDEST, "install swarmnet 0.9.0 or later"),
     ],
 )
 async def test_a_node_below_the_cluster_version_cannot_join(
-    version: int, too_old: dict[str, Any], accepted: dict[str, Any]
+    role: types.Role.ValueType, version: int, too_old: int, step: str
 ) -> None:
     made = swarm()
     local.set_version(made.state, version)
-    with pytest.raises(FailedPrecondition, match=f"n1 is too old .* install swarmnet 0.{version}.0 or later"):
-        await joined(made, "n1", **too_old)
+    with pytest.raises(FailedPrecondition, match=f"n1 is too old .* {step}"):
+        await joined(made, "n1", role=role, cluster_version=too_old)
     assert not list(made.state.all(types.Node))
-    assert supported_version(await joined(made, "n1", **accepted)) == version
+    assert supported_version(await joined(made, "n1", role=role, cluster_version=version)) == version
 
 
 async def test_worker_with_a_duplicate_hostname_does_not_match_hostname_constraints() -> None:

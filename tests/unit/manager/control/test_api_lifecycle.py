@@ -12,9 +12,11 @@ from tests.unit.manager_listeners import CLUSTER
 
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import InvalidArgument, NoLeader
 from swarmnet.core.schema import new_state
 from swarmnet.manager.loops.leadership import Leadership
+from swarmnet.manager.migrations.oldest import migrate
 from swarmnet.manager.store import Store
 from swarmnet.manager.transitions.cluster_creation import parse_cluster_options
 
@@ -59,7 +61,7 @@ def founded_store(raft: type[LocalRaft] = LocalRaft) -> Store:
 
 @asynccontextmanager
 async def followed(store: Store, loops: Loops) -> AsyncIterator[Leadership]:
-    leadership = Leadership(store, lambda: loops)
+    leadership = Leadership(store, lambda: loops, migrate)
     running = asyncio.create_task(leadership.run())
     try:
         yield leadership
@@ -95,7 +97,9 @@ async def test_loops_wait_until_the_cluster_is_founded() -> None:
         for _ in range(10):
             await asyncio.sleep(0)
         assert loops.history == []
-        await store.transact(lambda t: t.put(types.Cluster(meta=types.Meta(id=CLUSTER))))
+        await store.transact(
+            lambda t: t.put(types.Cluster(meta=types.Meta(id=CLUSTER), cluster_version=CURRENT))
+        )
         await loops.reached("start")
 
 

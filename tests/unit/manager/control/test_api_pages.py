@@ -133,7 +133,7 @@ async def test_malformed_page_token_is_invalid(api: Control, token: str) -> None
 async def test_oversized_response_is_rejected_with_a_hint_to_page(
     name: str, request_: Any, field: str, api: Control, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(paging, "PIPELINE_ANSWER_BYTES", 100)
+    monkeypatch.setattr(paging, "PIPELINE_ANSWER_BYTES", 400 if name == "ListNodes" else 100)
     with pytest.raises(ResourceExhausted, match="above the limit") as refused:
         await getattr(api, name)(request_(), NO_CONTEXT)
     assert "page_size" in refused.value.hint

@@ -6,7 +6,6 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swar
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.specs.ports import MAX_PORTS, MAX_SOURCES
@@ -18,11 +17,6 @@ HOST, UDP = types.PUBLISH_MODE_HOST, types.PORT_PROTOCOL_UDP
 @pytest.fixture
 def swarm() -> Store:
     return make_swarm()
-
-
-@pytest.fixture
-def upgraded(swarm: Store) -> None:
-    local.set_version(swarm.state, V0_3)
 
 
 @pytest.fixture
@@ -103,7 +97,6 @@ async def test_a_port_that_is_taken_is_refused(api: Control) -> None:
 @pytest.mark.parametrize(
     "host_ip", ["localhost", "10.0.0.1/8", "224.0.0.1", "fd00::1%eth0", "::ffff:1.2.3.4"]
 )
-@pytest.mark.usefixtures("upgraded")
 async def test_invalid_host_address_is_refused(api: Control, host_ip: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid host address"):
         await api.CreateService(
@@ -111,7 +104,6 @@ async def test_invalid_host_address_is_refused(api: Control, host_ip: str) -> No
         )
 
 
-@pytest.mark.usefixtures("upgraded")
 async def test_udp_on_an_ipv6_host_address_needs_an_ipv6_network(api: Control) -> None:
     entry = types.PublishedPort(target=53, protocol=UDP, host_ip="fd00::1")
     with pytest.raises(InvalidArgument, match="neither UDP"):
@@ -186,15 +178,11 @@ async def test_chosen_vxlan_port_is_used_by_networks_and_never_published(api: Co
     assert await published(api, "free") == [30001, 30000]
 
 
-@pytest.mark.usefixtures("upgraded")
-async def test_port_sources_are_checked_and_need_upgraded_nodes(api: Control, swarm: Store) -> None:
+async def test_port_sources_are_checked(api: Control) -> None:
     async def create(*sources: str) -> None:
         limited = types.PublishedPort(published=8080, target=80, allow_from=sources)
         await api.CreateService(publishing("admin", limited), NO_CONTEXT)
 
-    with pytest.raises(FailedPrecondition, match="source CIDRs"):
-        await create("10.0.0.0/8")
-    local.set_version(swarm.state, V0_4)
     with pytest.raises(InvalidArgument, match="port 8080/tcp: invalid source 2"):
         await create("10.0.0.0/8", "office")
     with pytest.raises(InvalidArgument, match="above the limit"):

@@ -54,18 +54,15 @@ async def call(swarm: Store, rpc: str, request_id: str = ID, **changes: Any) -> 
     return await getattr(make_api(swarm, FakeManagers()), rpc)(request, NO_CONTEXT)
 
 
-def give_id_key(swarm: Store, key: bytes = bytes(32)) -> None:
+def give_id_key(swarm: Store, key: bytes) -> None:
     local.edit(swarm.state, store.ClusterSecrets, "cluster", lambda held: setattr(held, "id_key", key))
 
 
-def next_leader(swarm: Store, *, digests: bool = True, request_ids: bool = True) -> Store:
-    """Return a manager that starts from a snapshot. An older manager writes one without digests."""
+def next_leader(swarm: Store, *, request_ids: bool = True) -> Store:
+    """Return a manager that starts from a snapshot."""
     snapshot = store.Snapshot.FromString(swarm.state.freeze()())
     if not request_ids:
         snapshot.ClearField("requests")
-    if not digests:
-        for each in snapshot.requests:
-            each.ClearField("digest")
     other = Store(new_state())
     other.attach(local.LocalRaft(other))
     other.state.restore(snapshot.SerializeToString())
@@ -73,8 +70,8 @@ def next_leader(swarm: Store, *, digests: bool = True, request_ids: bool = True)
 
 
 @pytest.fixture
-async def upgrading() -> Store:
-    """A swarm before cluster version 0.3, with a config, a secret and a service called `old`."""
+async def swarm() -> Store:
+    """A swarm with a config, a secret and a service called `old`."""
     made, root = make_swarm(), Authority.create("cluster", datetime.now(UTC))
     public = types.Cluster(root_certificate_pem=root.root_pem.decode())
     private = store.ClusterSecrets(root_key_pem=root.key_pem.reveal())
@@ -87,13 +84,6 @@ async def upgrading() -> Store:
     await call(made, "CreateSecret", "", name="old")
     await call(made, "CreateService", "", spec=spec("old"))
     return made
-
-
-@pytest.fixture(params=["before 0.3", "0.3"])
-def swarm(upgrading: Store, request: pytest.FixtureRequest) -> Store:
-    if request.param == "0.3":
-        give_id_key(upgrading)
-    return upgrading
 
 
 def test_every_rpc_with_a_request_id_is_covered() -> None:
@@ -149,33 +139,9 @@ async def test_of_two_concurrent_calls_with_one_id_the_second_is_refused(
     assert sorted(isinstance(each, InvalidArgument) for each in outcomes) == [False, True]
 
 
-@pytest.mark.parametrize("remembered", [True, False])
-@pytest.mark.parametrize("rpc", CREATES)
-async def test_object_created_by_an_older_manager_is_found_only_by_the_same_call(
-    upgrading: Store, rpc: str, remembered: bool
-) -> None:
-    first = await call(upgrading, rpc)
-    assert first.id == id_of_request(ID, b""), "an older manager looks up this ID on a retry"
-    leader = next_leader(upgrading, digests=False, request_ids=remembered)
-    give_id_key(leader)
-    assert await call(leader, rpc) == first
-    with pytest.raises(InvalidArgument, match="already used"):
-        await call(leader, rpc, **CALLS[rpc][1])
-
-
-async def test_id_applied_by_an_older_manager_cannot_be_reused(upgrading: Store) -> None:
-    first = await call(upgrading, "UpdateConfig")
-    leader = next_leader(upgrading, digests=False)
-    assert await call(leader, "UpdateConfig") == first
-    for rpc in (*CREATES, "UpdateSecret", "UpdateService", "UpdateNode"):
-        with pytest.raises(InvalidArgument, match="already used"):
-            await call(leader, rpc)
-
-
-async def test_a_forgotten_id_finds_its_object_and_lets_a_different_call_create_one(upgrading: Store) -> None:
-    give_id_key(upgrading)
-    plain = await call(upgrading, "CreateNetwork")
-    leader = next_leader(upgrading, request_ids=False)
+async def test_a_forgotten_id_finds_its_object_and_lets_a_different_call_create_one(swarm: Store) -> None:
+    plain = await call(swarm, "CreateNetwork")
+    leader = next_leader(swarm, request_ids=False)
     assert await call(leader, "CreateNetwork") == plain
     safe = await call(leader, "CreateNetwork", name="safe", options={"encrypted": ""})
     network = leader.state.get(types.Network, safe.id)

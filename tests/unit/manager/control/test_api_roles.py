@@ -164,23 +164,18 @@ async def test_concurrent_demotions_cannot_remove_the_last_manager() -> None:
 
 
 @pytest.mark.parametrize(
-    ("role", "desired", "state", "fenced", "idle"),
-    list(
-        product(
-            (MANAGER, WORKER), (NONE, MANAGER, WORKER), (READY, DOWN, UNKNOWN), (False, True), (False, True)
-        )
-    ),
+    ("role", "desired", "state", "idle"),
+    list(product((MANAGER, WORKER), (NONE, MANAGER, WORKER), (READY, DOWN, UNKNOWN), (False, True))),
 )
 async def test_only_ready_workers_with_an_idle_manager_daemon_can_be_promoted(
     role: types.Role.ValueType,
     desired: types.Role.ValueType,
     state: types.NodeState.ValueType,
     *,
-    fenced: bool,
     idle: bool,
 ) -> None:
     store = swarm()
-    made = local.node("x", 30, desired_role=desired, state=state, fenced=fenced, message="its words")
+    made = local.node("x", 30, desired_role=desired, state=state, message="its words")
     made.role, made.state = role, state
     made.capabilities.manager, made.capabilities.manager_reason = idle, "" if idle else "no daemon"
     local.put(store.state, made)
@@ -188,7 +183,7 @@ async def test_only_ready_workers_with_an_idle_manager_daemon_can_be_promoted(
         expected = ""
     elif role == MANAGER:
         expected = "node x is being demoted"
-    elif state != READY or fenced:
+    elif state != READY:
         expected = "node x is not ready and cannot become a manager: its words"
     else:
         expected = "" if idle else "node x cannot become a manager: no daemon"

@@ -155,6 +155,8 @@ async def test_rollback_to_a_missing_image_fails(api: Control, swarm: Store) -> 
         images[:] = names
 
     images("host", "web:1")
+    # These workers never report that they are prepared, which only a stop-first update waits for.
+    await change(api, lambda spec: setattr(spec.update, "order", types.UPDATE_ORDER_START_FIRST))
     await change(api, lambda spec: setattr(spec, "image", "web:1"))
     finish_update(swarm)
     await change(api, lambda spec: setattr(spec, "image", "host"))

@@ -143,18 +143,6 @@ async def test_change_in_sent_form_does_not_replace_tasks(api: Control) -> None:
     assert (await get_service(api, "web")).spec_version == before.spec_version
 
 
-async def test_sent_form_is_not_stored_while_an_older_manager_exists(api: Control, swarm: Store) -> None:
-    """An older manager would see a different spec, and replace the tasks on an identical update."""
-    await send(api, spec_of("web"))
-    local.edit(swarm.state, types.Node, "node-m2", lambda node: node.ClearField("key_derivation"))
-    await send(api, spec_of("web"))
-    await api.CreateService(control.CreateServiceRequest(spec=spec_of("shop")), NO_CONTEXT)
-    await api.CreateNetwork(control.CreateNetworkRequest(name="back"), NO_CONTEXT)
-    assert not any(each.spec.HasField("sent") for each in swarm.state.all(types.Service))
-    assert not any(each.HasField("sent_spec") for each in swarm.state.all(types.Network))
-    assert not (await get_service(api)).HasField("sent_spec")
-
-
 async def test_service_from_a_previous_release_has_no_sent_spec(api: Control) -> None:
     assert not (await get_service(api, "web")).HasField("sent_spec")
 
@@ -234,13 +222,3 @@ async def test_configs_secrets_and_nodes_are_stored_as_sent(api: Control) -> Non
         }
     worker = (await api.GetNode(named("w1"), NO_CONTEXT)).node
     assert (dict(worker.labels), worker.availability) == (labels, types.AVAILABILITY_PAUSE)
-
-
-async def test_as_given_is_not_stored_while_an_older_manager_exists(api: Control, swarm: Store) -> None:
-    """An older manager would treat it as a change and replace all tasks."""
-    earlier = types.Node(meta=types.Meta(id="earlier"), hostname="m0", role=types.ROLE_MANAGER)
-    local.put(swarm.state, earlier)
-    await api.CreateService(control.CreateServiceRequest(spec=spec_of("shop"), as_given=b"{}"), NO_CONTEXT)
-    (service,) = (each for each in swarm.state.all(types.Service) if each.spec.name == "shop")
-    assert not service.spec.HasField("sent")
-    assert not service.spec.as_given

@@ -36,7 +36,7 @@ from swarmnet.manager.server.server import AUTHORITY, CONTROL
 
 ROOT = Caller("", CallerRole.CLIENT)
 OLD = Caller("o" * 25, CallerRole.CLIENT)
-"""A client with a certificate from release 0.1.0, which kept no client list."""
+"""A client with a certificate that state format 1 left unlisted."""
 CSR = signing_request(new_key()).decode()
 
 
@@ -120,6 +120,10 @@ async def test_get_client_reports_the_status_by_id(swarm: Swarm) -> None:
     assert ((await get_client(alice.node_id)).name, (await get_client(alice.node_id)).removed) == (
         "alice",
         False,
+    )
+    assert (await get_client(OLD.node_id)).removed
+    local.edit(
+        swarm.store.state, types.Cluster, "cluster", lambda c: c.unlisted_clients_before.GetCurrentTime()
     )
     assert await get_client(OLD.node_id) == types.Client(id=OLD.node_id)
     await swarm.remove("alice")
@@ -210,7 +214,6 @@ async def test_unlisted_client_is_removed_by_its_full_id(swarm: Swarm) -> None:
 
 
 async def test_legacy_client_keeps_its_identity_on_renewal(swarm: Swarm) -> None:
-    """The CLI of release 0.1.0 does not distinguish renewal from creating another client."""
     assert subject_of(await swarm.issue(OLD)).node_id == OLD.node_id
     await swarm.remove(OLD.node_id)
     assert not swarm.admits(OLD)

@@ -10,7 +10,7 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, create_service, mak
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3, V0_4, V0_7, V0_8, V0_9
+from swarmnet.core.compat.version import V0_9
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.registry import jobs
 
@@ -31,7 +31,6 @@ class Swarm:
         self.warnings: list[str] = []
         self.tags = {IMAGE: ONE}
         self.users: list[str] = []
-        self.set_version(V0_4)
 
     def set_version(self, version: int) -> None:
         state = self.store.state
@@ -157,15 +156,6 @@ async def test_outage_uses_a_copy_on_which_all_workers_agree(swarm: Swarm) -> No
     assert (await swarm.create(), len(swarm.warnings)) == (TWO, 1)
 
 
-async def test_host_gateway_is_refused_while_older_nodes_remain(swarm: Swarm) -> None:
-    create = create_service(dns={"hosts": ["host.test:host-gateway"]})
-    swarm.set_version(V0_3)
-    with pytest.raises(FailedPrecondition, match="host-gateway"):
-        await create(swarm.api)
-    swarm.set_version(V0_4)
-    await create(swarm.api)
-
-
 async def test_loaded_image_is_not_looked_up(swarm: Swarm) -> None:
     swarm.add_capabilities("node-w1", images=[IMAGE])
     assert (await swarm.create(), swarm.users) == ("", [])
@@ -250,49 +240,8 @@ async def test_engines_need_no_lookup_of_a_given_digest(swarm: Swarm) -> None:
     assert (await swarm.create(f"{IMAGE}@{TWO}"), swarm.users) == ("", [])
 
 
-async def test_nothing_is_pulled_while_older_nodes_remain(swarm: Swarm) -> None:
-    swarm.set_version(V0_2)
-    with pytest.raises(FailedPrecondition, match="no node has the image"):
-        await swarm.create()
-
-
 async def test_option_that_needs_an_engine_warns_if_no_worker_has_one(swarm: Swarm) -> None:
     (warning,) = (await create_service(image=IMAGE, tty=True)(swarm.api)).warnings
     assert warning == "no worker has a Docker engine, and process tasks have no terminal: remove --tty"
     swarm.add_capabilities("node-w1", executors=["docker"])
     assert not (await create_service(name="second", image=IMAGE, tty=True)(swarm.api)).warnings
-
-
-@pytest.mark.parametrize(
-    ("version", "image", "executor", "is_accepted"),
-    [
-        (V0_8, "host", "process", True),
-        (V0_8, IMAGE, "process", True),
-        (V0_7, IMAGE, "docker", True),
-        (V0_7, IMAGE, "process", False),
-        (V0_7, "host", "docker", False),
-    ],
-)
-async def test_log_attributes_need_new_workers_or_an_engine(swarm, version, image, executor, is_accepted):
-    swarm.set_version(version)
-    swarm.add_capabilities("node-w1", executors=[executor])
-    await swarm.create(image)
-    tagged = {"image": image, "log_driver": {"options": {"tag": "{{.Name}}"}}}
-    update = control.UpdateServiceRequest(ref="app", spec={"name": "app", **tagged})
-    for call in (create_service(**tagged), lambda api: api.UpdateService(update, NO_CONTEXT)):
-        if is_accepted:
-            assert not (await call(swarm.api)).warnings
-        else:
-            with pytest.raises(FailedPrecondition, match=r"tag, labels or env needs release 0\.8\.0"):
-                await call(swarm.api)
-
-
-async def test_service_that_has_log_attributes_can_be_updated_among_older_nodes(swarm):
-    tagged = {"name": "app", "image": IMAGE, "log_driver": {"options": {"tag": "x"}}}
-    swarm.set_version(V0_8)
-    await create_service(**tagged)(swarm.api)
-    swarm.set_version(V0_7)  # as if release 0.7.0 had accepted it
-    await swarm.api.UpdateService(
-        control.UpdateServiceRequest(ref="app", spec={**tagged, "env": ["A=b"]}), NO_CONTEXT
-    )
-    assert swarm.spec().env == ["A=b"]

@@ -9,7 +9,6 @@ from tests.unit.manager.control.test_clients import ROOT
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.read_only import ReadOnlyClient
-from swarmnet.core.compat.version import V0_6
 from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.docker.services import sent_spec_document
 from swarmnet.core.errors import (
@@ -101,7 +100,6 @@ class Swarm(test_clients.Swarm):
 async def swarm(monkeypatch):
     made = Swarm()
     monkeypatch.setattr(jobs, "resolve", made.resolve)
-    local.edit(made.store.state, types.Cluster, "cluster", lambda e: setattr(e, "cluster_version", V0_6))
     made.ci = await made.make(name="ci", read_only=True, update_images="shop")
     return made
 

@@ -172,11 +172,10 @@ async def test_prune_reports_each_node(swarm: Store) -> None:
     assert [(each.hostname, each.names) for each in answer.nodes] == [("w1", ["a"])]
 
 
-async def test_prune_names_silent_and_old_workers(api: Control, nodes: Nodes) -> None:
+async def test_prune_names_silent_workers(api: Control, nodes: Nodes) -> None:
     nodes.silent = "node-w1"
-    silent, old = (await api.PruneImages(control.PruneImagesRequest(), NO_CONTEXT)).errors
+    (silent,) = (await api.PruneImages(control.PruneImagesRequest(), NO_CONTEXT)).errors
     assert "w1: silent" in silent
-    assert "w2: its worker is older" in old
 
 
 @pytest.mark.parametrize(

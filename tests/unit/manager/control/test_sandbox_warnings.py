@@ -5,7 +5,6 @@ from tests.unit.control_api import create_service
 from tests.unit.manager.control.test_image_digests import Swarm
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_7, V0_8
 
 
 @pytest.mark.parametrize(
@@ -19,10 +18,3 @@ async def test_bind_mount_of_a_device_that_cannot_be_opened(source: str, is_warn
     mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source=source, target="/run/device")]
     created = await create_service(mounts=mounts)(Swarm().api)
     assert ["cannot open a device" in each for each in created.warnings] == [True] * is_warned_of
-
-
-@pytest.mark.parametrize(("version", "is_warned_of"), [(V0_7, True), (V0_8, False)])
-async def test_no_new_privileges_with_older_workers(version: int, is_warned_of: bool) -> None:
-    (swarm := Swarm()).set_version(version)
-    created = await create_service(cap_add=["SETUID"], no_new_privileges=True)(swarm.api)
-    assert ["ignore no-new-privileges" in each for each in created.warnings] == [True] * is_warned_of

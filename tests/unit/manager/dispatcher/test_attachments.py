@@ -14,9 +14,7 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.errors import (
     FailedPrecondition,
     InUse,
@@ -30,7 +28,7 @@ from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task, put_task
 from swarmnet.core.schema import new_state
-from swarmnet.core.store.state import Object, Transaction
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager.dispatcher import attachments
 from swarmnet.manager.dispatcher.attachments import Attachments
 from swarmnet.manager.loops.loop import Loop
@@ -48,18 +46,13 @@ _PLANS = (
 class Scene:
     """Two workers, one of them paused; the network `open` is attachable, `net` is not."""
 
-    def __init__(self, version: int) -> None:
+    def __init__(self) -> None:
         self.store = Store(new_state(), lambda: local.NOW)
         self.store.attach(local.LocalRaft(self.store))
         open_ = local.network("open", "10.0.2.0/24", 2)
         open_.attachable = True
         paused = local.node("w2", 2, availability=types.AVAILABILITY_PAUSE)
-        local.fill(
-            self.store.state, local.node("w1", 1), paused, local.network("net"), open_, version=version
-        )
-        self.kind: type[Object] = types.NetworkEndpoint if version >= V0_3 else types.Task
-        if version >= V0_3:
-            give_id_key(self)
+        local.fill(self.store.state, local.node("w1", 1), paused, local.network("net"), open_)
         self.refused: list[str] = []
         self.attachments = Attachments(self.store, self._note)
         self.loops = [
@@ -83,17 +76,14 @@ class Scene:
 
     async def gone(self) -> None:
         async with asyncio.timeout(TIMEOUT_S):
-            with self.store.subscribe(self.kind) as changes:
-                while self.store.state.all(self.kind):
+            with self.store.subscribe(types.NetworkEndpoint) as changes:
+                while self.store.state.all(types.NetworkEndpoint):
                     await changes.next()
 
 
-BEFORE_0_3 = pytest.mark.parametrize("scene", [V0_2], indirect=True)
-
-
-@pytest.fixture(params=[V0_2, V0_3], ids=["task", "endpoint"])
-async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
-    made = Scene(request.param)
+@pytest.fixture
+async def scene() -> AsyncIterator[Scene]:
+    made = Scene()
     yield made
     for loop in made.loops:
         loop.cancel()
@@ -109,7 +99,7 @@ async def test_attachment_is_a_signed_task_of_the_requesting_node(scene: Scene) 
     assert (place.network_id, place.address, bool(place.signature)) == ("net-open", "10.0.2.2/24", True)
     assert list(scene.store.state.get_index(EndpointIndex).nodes_on("net-open")) == ["node-w1"]
     assert [kind for kind in (types.Task, types.NetworkEndpoint) if scene.store.state.ids(kind)] == [
-        scene.kind
+        types.NetworkEndpoint
     ]
 
 
@@ -225,17 +215,7 @@ async def test_a_workers_attachments_are_limited_in_number_and_size(
         await scene.attachments.attach("node-w1", dispatcher.AttachTaskRequest(request_id="x" * 129))
 
 
-def give_id_key(scene: Scene) -> None:
-    """Do what the leader does at cluster version 0.3."""
-    local.edit(
-        scene.store.state, store.ClusterSecrets, "cluster", lambda held: setattr(held, "id_key", bytes(32))
-    )
-
-
-@pytest.mark.parametrize("keyed", [False, True])
-async def test_a_request_id_repeats_only_the_same_attachment(scene: Scene, keyed: bool) -> None:
-    if keyed:
-        give_id_key(scene)
+async def test_a_request_id_repeats_only_the_same_attachment(scene: Scene) -> None:
     first = await scene.attach()
     assert await scene.attach() == first
     with pytest.raises(InvalidArgument, match="already used"):
@@ -243,42 +223,41 @@ async def test_a_request_id_repeats_only_the_same_attachment(scene: Scene, keyed
     assert len(all_tasks(scene.store.state)) == 1
 
 
-@BEFORE_0_3
 async def test_a_worker_neither_gets_nor_uses_up_the_request_id_of_another_caller(scene: Scene) -> None:
-    await scene.attach()
+    first = await scene.attach()
     assert not scene.store.state.applied("node-w1")
+    local.put(scene.store.state, local.node("w3", 3))
     same = dispatcher.AttachTaskRequest(network="open", image="host", command=["date"], request_id="node-w1")
-    with pytest.raises(InvalidArgument, match="already used"):
-        await scene.attachments.attach("node-w2", same)
+    assert (await scene.attachments.attach("node-w3", same)).task_id != first.meta.id
 
 
-@BEFORE_0_3
-@pytest.mark.parametrize("keyed", [False, True])
-async def test_a_worker_gets_no_signed_endpoint_that_counts_for_a_service(scene: Scene, keyed: bool) -> None:
+async def test_a_worker_gets_no_signed_endpoint_that_counts_for_a_service(scene: Scene) -> None:
     """The service has the id that a worker's search for a request id would aim at."""
     victim = local.service("victim", 0, ["net-open"])
     victim.meta.id = "v" * 16 + service_mark(id_of_request("node-w1", b""))
     local.put(scene.store.state, victim)
-    if keyed:
-        give_id_key(scene)
     task = await scene.attach()
     assert task is not None
-    expected = (NO_SERVICE, True) if keyed else (service_mark(victim.meta.id), False)
-    assert (service_mark(task.meta.id), bool(task.attachments[0].signature)) == expected
+    assert (service_mark(task.meta.id), bool(task.attachments[0].signature)) == (NO_SERVICE, True)
 
 
-@BEFORE_0_3
-async def test_task_attachment_survives_the_rise_of_the_cluster_version(scene: Scene) -> None:
-    old = await scene.attach()
-    local.set_version(scene.store.state, V0_3)
-    give_id_key(scene)
-    assert await scene.attach() == old
+@pytest.mark.parametrize("imitates", [False, True])
+async def test_attachment_stored_as_a_task_is_placed_and_signed_unless_it_imitates_a_service(scene, imitates):
+    state, victim = scene.store.state, local.service("victim", 0)
+    victim.meta.id = "v" * 16 + "imitation"
+    old = types.Task(
+        meta={"id": "w" * 16 + ("imitation" if imitates else "unrelated")},
+        node_id="node-w1",
+        spec={"image": "host", "networks": ["net-open"]},
+        state=types.TASK_STATE_NEW,
+        desired_state=types.TASK_STATE_RUNNING,
+    )
+    local.put(state, victim, old)
+    local.settle(state, *(plan for _, plan in _PLANS))
+    (interface,) = state.get(types.Task, old.meta.id).attachments
+    assert (interface.address, bool(interface.signature)) == ("10.0.2.2/24", not imitates)
     (new_id,) = await attach_many(scene, "node-w1", 1)
-    assert scene.store.state.ids(types.NetworkEndpoint) == [new_id]
-    assert [each.attachments[0].address for each in all_tasks(scene.store.state)] == [
-        "10.0.2.2/24",
-        "10.0.2.3/24",
-    ]
+    assert find_task(state, new_id).attachments[0].address == "10.0.2.3/24"
 
 
 async def test_api_shows_the_attachment_as_a_task_that_keeps_its_network_in_use(scene: Scene) -> None:
@@ -314,7 +293,7 @@ async def edit_node(scene: Scene, **fields: Any) -> None:
 
 async def test_draining_a_node_stops_its_attachment_and_losing_it_removes_it(scene: Scene) -> None:
     state, task = scene.store.state, await scene.attach()
-    with scene.store.subscribe(scene.kind) as changes:
+    with scene.store.subscribe(types.NetworkEndpoint) as changes:
         await edit_node(scene, availability=types.AVAILABILITY_DRAIN)
         async with asyncio.timeout(TIMEOUT_S):
             while find_task(state, task.meta.id).desired_state != types.TASK_STATE_REMOVE:
@@ -322,10 +301,9 @@ async def test_draining_a_node_stops_its_attachment_and_losing_it_removes_it(sce
     assert entitled(state, "net-open") == {"node-w1"}  # until it has really stopped
     await edit_node(scene, state=types.NODE_STATE_DOWN)
     await scene.gone()
-    assert state.get(types.KeyScope, "net-open").again_reason == "node down"
+    assert state.get(types.KeyScope, "net-open").deferred_for == [1]
 
 
-@pytest.mark.parametrize("scene", [V0_3], indirect=True)
 async def test_digest_comes_from_the_worker(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("swarmnet.host.registry.jobs.run")  # the leader may contact no registry
     request = dispatcher.AttachTaskRequest(network="open", image="registry.test/app")

@@ -44,7 +44,7 @@ async def received(
 
 async def test_blob_is_sent_once_before_the_assignment_that_needs_it() -> None:
     opener = Opener(bytes(32))
-    session = WorkerSession("w1", opener.public, deltas=False)
+    session = WorkerSession("w1", opener.public)
     messages = session.messages()
     for wanted, ahead in (
         ({"s": PASSWORD, "c": b"x"}, 2),
@@ -59,7 +59,7 @@ async def test_blob_is_sent_once_before_the_assignment_that_needs_it() -> None:
 
 
 async def test_network_is_sent_again_only_after_a_change() -> None:
-    opener, session = Opener(bytes(32)), WorkerSession("w2", key_offer=b"", deltas=False)
+    opener, session = Opener(bytes(32)), WorkerSession("w2", key_offer=b"")
     messages = session.messages()
     known = ""
     for name, is_sent in (("a", True), ("a", False), ("b", True), ("b", False)):
@@ -82,7 +82,7 @@ async def test_network_is_sent_again_only_after_a_change() -> None:
 
 
 async def test_worker_without_a_key_offer_gets_no_blobs() -> None:
-    session = WorkerSession("w1", key_offer=b"", deltas=False)
+    session = WorkerSession("w1", key_offer=b"")
     session.offer(assignment(s=PASSWORD))
     message = await anext(session.messages())
     assert PASSWORD not in message.SerializeToString()

@@ -73,12 +73,12 @@ class Swarm:
         concerned, self.events = self.assignments.note(self.events), []
         newest = self.assignments.of(node)
         assert self.sent in (None, newest) or "node-w1" in concerned
-        merged = message_of(newest, self.sent, deltas=True).assignment
+        merged = message_of(newest, self.sent).assignment
         self.sent, self.size = newest, merged.ByteSize()
         self.merger.complete(merged)
         restored = new_state()
         restored.restore(self.state.freeze()())
-        whole = message_of(Assignments(restored, ()).of(node), deltas=True).assignment
+        whole = message_of(Assignments(restored, ()).of(node)).assignment
         assert normalized(merged) == normalized(whole)
         return merged
 
@@ -109,8 +109,6 @@ def test_service_keeps_its_last_rules_on_a_network_until_its_tasks_end(is_remove
         assert swarm.receive().networks[0].services[0] == dispatcher.NetworkService(
             id=service_id(1), name="db", stack="shop", allow_from=rules("api"), leaving=True
         )
-        for_old_worker = message_of(swarm.sent).assignment.networks[0]
-        assert service_id(1) not in [each.id for each in for_old_worker.services]
         swarm.change(types.Task, task, state=types.TASK_STATE_SHUTDOWN)
     assert service_id(1) not in [each.id for each in swarm.receive().networks[0].services]
     for task in tasks:
@@ -179,7 +177,7 @@ def test_merged_deltas_equal_the_whole_assignment(seed: int) -> None:
             case 8:
                 swarm.change(types.Network, "net-a", options={"policy": rng.choice(["off", "learn"])})
             case 9:
-                swarm.change(types.Node, f"node-w{rng.randint(1, 3)}", fenced=rng.random() < 0.3)
+                swarm.change(types.Node, f"node-w{rng.randint(1, 3)}", unconfirmed=rng.random() < 0.3)
         if rng.random() < 0.5:
             swarm.receive()
 

@@ -10,11 +10,10 @@ from tests.support.permissive import SoundUplink
 from tests.support.waiting import until
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import MANAGERS, Bench, assigned, new_worker, running
-from tests.unit.obedient_worker import LOCAL_PEER, ObedientWorker
+from tests.unit.obedient_worker import LOCAL_PEER, ObedientWorker, keys_of
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_6
 from swarmnet.core.errors import AlreadyExists, InvalidArgument, NotLeader, SwarmnetError, Unavailable
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
@@ -154,16 +153,6 @@ async def test_key_reports_of_a_removed_node_are_dropped(bench: Bench) -> None:
     await until(lambda: reports().keys() == {"node-w2"})
 
 
-async def test_a_fenced_node_loses_its_session_and_may_register_again(bench: Bench) -> None:
-    worker = bench.worker(1)
-    await worker.until(lambda a: True)
-    await bench.edit(types.Node, "node-w1", lambda n: setattr(n, "fenced", True))
-    assert "marked down" in await fails(worker.ended(), Unavailable)
-    again = bench.worker(1)
-    await again.until(lambda a: True)
-    assert not bench.node(1).fenced
-
-
 async def test_a_silent_node_is_down_after_three_heartbeats(bench: Bench) -> None:
     silent, talking = bench.worker(1), bench.worker(2)
     await silent.until(lambda a: True)
@@ -184,10 +173,8 @@ async def test_a_silent_node_is_down_after_three_heartbeats(bench: Bench) -> Non
 
 
 async def test_down_node_keeps_the_networks_that_it_reported_or_was_sent_since(bench: Bench) -> None:
-    cluster_id = bench.store.state.cluster().meta.id
     worker = bench.worker(1)
     first = await worker.until(lambda a: True)
-    await bench.edit(types.Cluster, cluster_id, lambda cluster: setattr(cluster, "cluster_version", V0_6))
     inventory = {"tag": first.inventory_tag, "namespaces": ["sn-left"]}
     worker.say(keys=dispatcher.KeyReport(scopes=[{"scope": GOSSIP_SCOPE}], inventory=inventory))
     await until(lambda: bench.service.acks.of(GOSSIP_SCOPE))
@@ -260,6 +247,8 @@ def hello(**changed: object) -> dispatcher.WorkerMessage:
         "hostname": "w1",
         "gossip_address": "192.0.2.1:7946",
         "data_path_address": "192.0.2.1",
+        "capabilities": local.capabilities(),
+        **keys_of(1),
     }
     return dispatcher.WorkerMessage(hello=dispatcher.Hello(**{**fields, **changed}))  # type: ignore[arg-type]
 
@@ -407,7 +396,7 @@ async def test_promoted_node_is_notified_in_its_session_and_on_reconnect(bench: 
 async def test_capabilities_can_change_during_a_session(bench: Bench) -> None:
     worker = bench.worker(1)
     await worker.until(lambda a: True)
-    fresh = types.NodeCapabilities(esp=True, images=["host"], manager=True)
+    fresh = local.capabilities(images=["host"], manager=True)
     worker.say(capabilities=fresh)
     await bench.until(lambda: bench.node(1).capabilities == fresh)
     worker.say(capabilities=types.NodeCapabilities(images=["x" * 65536]))

@@ -18,7 +18,7 @@ from tests.unit.manager_listeners import AS_CLIENT, AS_WORKER, WORKER
 from swarmnet.api.v1 import control_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
-from swarmnet.core.errors import Cause, FailedPrecondition, NotSupportedHere, SwarmnetError, Unavailable
+from swarmnet.core.errors import FailedPrecondition, Unavailable
 from swarmnet.host.node.channel import node_channel
 from swarmnet.manager.dispatcher.exec_sessions import ExecSessions
 from swarmnet.manager.identity import current_caller
@@ -169,23 +169,6 @@ async def test_forwarding_stops_when_the_node_is_no_longer_a_worker(
     assert "Unexpected" not in caplog.text  # gRPC logs this for a call that fails with another call's error
 
 
-async def test_exec_through_a_0_1_0_manager_reports_the_needed_upgrade() -> None:
-    earlier = grpc.aio.server()
-    address = f"127.0.0.1:{earlier.add_insecure_port('127.0.0.1:0')}"
-    await earlier.start()
-    worker = WorkerSessions(lambda: address, grpc.aio.insecure_channel, lambda _: asyncio.Future())
-
-    async def ask(node_ids: Collection[str], question: dispatcher.Question) -> dict[str, dispatcher.Answer]:
-        with pytest.raises(SwarmnetError) as refused:
-            await worker.begin(question.exec)
-        return {node_id: dispatcher.Answer(error=str(refused.value)) for node_id in node_ids}
-
-    with pytest.raises(NotSupportedHere, match=f"the manager at {address} is of an earlier") as raised:
-        await anext(ExecSessions(ask, lambda _: True).talk(WORKER, ExecSpec(), nothing()))
-    assert raised.value.hint == "Upgrade all managers."
-    await earlier.stop(None)
-
-
 async def test_nodes_count_as_workers_only_while_this_manager_leads() -> None:
     async with running() as bench:
         is_worker = bench.service.exec_sessions._is_worker
@@ -210,22 +193,7 @@ async def test_unread_output_blocks_the_program(swarm: Swarm) -> None:
             await call.read()
 
 
-@pytest.mark.parametrize(
-    ("text", "error"),
-    [
-        ("the manager at m1 is of an earlier release, which cannot do this", NotSupportedHere),
-        ("no such user", FailedPrecondition),
-        ("this node's swarmnet-worker does not know that question", NotSupportedHere),
-    ],
-)
-async def test_workers_refusal_reaches_the_operator(swarm: Swarm, text: str, error: type[Exception]) -> None:
-    swarm.refusal = text
-    with pytest.raises(error):
-        await anext(swarm.sessions.talk("w1", ExecSpec(), nothing()))
-
-
-@pytest.mark.parametrize("cause", [Cause.UNKNOWN_QUESTION, Cause.OLDER_MANAGER])
-async def test_older_release_is_recognized_by_its_cause(swarm, cause):
-    swarm.refusal, swarm.cause = "any words", cause
-    with pytest.raises(NotSupportedHere):
+async def test_workers_refusal_reaches_the_operator(swarm: Swarm) -> None:
+    swarm.refusal = "no such user"
+    with pytest.raises(FailedPrecondition, match="no such user"):
         await anext(swarm.sessions.talk("w1", ExecSpec(), nothing()))

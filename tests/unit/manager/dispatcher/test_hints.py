@@ -78,9 +78,9 @@ async def test_worker_is_awaited_until_it_reports_its_tasks_in_this_session() ->
 
 @pytest.mark.parametrize(
     ("hint", "flag", "expected"),
-    [("any words", True, True), ("network setup is incomplete: x", False, True), ("deaf", False, False)],
+    [("any words", True, True), ("deaf", False, False)],
 )
-def test_incomplete_networking_is_recognized_from_any_release(hint, flag, expected):
+def test_incomplete_networking_is_recognized_by_its_flag(hint, flag, expected):
     local.fill(state := new_state(), first := task("t1", "node-w1"))
     hints = Hints(state)
     hints.update("node-w1", [dispatcher.TaskStatus(task_id="t1", hint=hint, network_incomplete=flag)])

@@ -1,6 +1,5 @@
 """Workers learn which images the services and their rollbacks need."""
 
-import pytest
 from tests.unit import local_raft as local
 from tests.unit.control_api import make_swarm
 
@@ -16,8 +15,7 @@ def service(name: str, digest: str, previous: str = "host") -> types.Service:
     return types.Service(meta=types.Meta(id=name), spec=spec, previous_spec=types.ServiceSpec(image=previous))
 
 
-@pytest.mark.parametrize("deltas", [True, False])
-async def test_an_image_is_kept_until_no_spec_has_it(deltas: bool) -> None:
+async def test_an_image_is_kept_until_no_spec_has_it() -> None:
     assignments, merger, sent = Assignments(make_swarm().state, []), Merger(), None
     first, second, updated = service("a", "1"), service("b", "1"), service("a", "2", "loaded")
     for old, new, tells_all, kept in [
@@ -29,5 +27,5 @@ async def test_an_image_is_kept_until_no_spec_has_it(deltas: bool) -> None:
     ]:
         assert (assignments.note([Event(kind=types.Service, old=old, new=new)]) is None) == tells_all
         known, sent = sent, assignments.of(local.node("w1", 1))
-        merger.complete(received := message_of(sent, known, deltas=deltas).assignment)
+        merger.complete(received := message_of(sent, known).assignment)
         assert (received.has_kept_images, list(received.kept_images)) == (True, kept)

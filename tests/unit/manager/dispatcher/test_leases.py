@@ -10,13 +10,13 @@ from tests.support.permissive import trusting_orchestrator
 from tests.support.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.control_api import FakeManagers, make_api
-from tests.unit.manager.network.test_stored_endpoints import enable, is_rejected_after
+from tests.unit.manager.network.test_stored_endpoints import is_rejected_after
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3, V0_4, V0_6
+from swarmnet.core.abilities import Ability, esp_row
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.network.addressing.addresses import bare, fixed_addresses
 from swarmnet.core.network.assignment_deltas import Merger
@@ -53,8 +53,6 @@ class Scene:
         network = local.network("open", "10.0.2.0/29", 2)
         network.attachable = network.encrypted = True
         local.fill(self.state, local.node("w1", 1), local.node("w2", 2), network)
-        enable(self.state)
-        local.set_version(self.state, V0_4)
         self.api = make_api(self.store, FakeManagers())
         self.attachments = attachments.Attachments(self.store, lambda *_: None)
         self.statuses = Statuses(self.state)
@@ -119,7 +117,7 @@ async def test_lost_node_keeps_its_address_but_no_key(scene: Scene, loss: Any, r
     sent = scene.assignment()
     assert (sent.tasks, sent.networks, sent.ended_tasks) == ([], [], [id_])
     assert not entitled(scene.state, NET)
-    assert ("node down" in str(scene.state.get(types.KeyScope, NET))) == (loss == DOWN)
+    assert bool(scene.state.get(types.KeyScope, NET).deferred_for) == (loss == DOWN)
     with pytest.raises(AlreadyExists):
         await scene.attach(W2, "10.0.2.2")
     local.commit(scene.state, lambda t: replace_endpoint_key(t, local.NOW))
@@ -140,9 +138,8 @@ async def test_lease_outlasts_a_drain_but_not_a_promotion(scene: Scene) -> None:
     assert scene.task(id_).desired_state == types.TASK_STATE_REMOVE
 
 
-@pytest.mark.parametrize("cause", ["node", "network", "old version"])
+@pytest.mark.parametrize("cause", ["node", "network"])
 async def test_suspended_lease_ends(scene: Scene, cause: str) -> None:
-    local.set_version(scene.state, V0_3 if cause == "old version" else V0_4)
     id_ = await scene.attach()
     scene.change_node(**DOWN)
     if cause == "node":
@@ -157,7 +154,12 @@ async def test_lease_resumes_only_on_a_node_that_can_encrypt(scene: Scene) -> No
     await scene.attach()
     scene.change_node(**DOWN)
     for esp in (False, True):
-        local.edit(scene.state, types.Node, W1, lambda node, esp=esp: setattr(node.capabilities, "esp", esp))
+        local.edit(
+            scene.state,
+            types.Node,
+            W1,
+            lambda node, esp=esp: local.set_ability(node, Ability.ESP.present() if esp else esp_row("none")),
+        )
         scene.change_node(**READY)
         assert bool(entitled(scene.state, NET)) == esp
 
@@ -166,9 +168,12 @@ async def test_lease_resumes_only_on_a_node_that_can_enforce_its_networks_policy
     await scene.attach()
     scene.change_node(**DOWN)
     local.edit(scene.state, types.Network, NET, lambda net: net.options.update({policy.OPTION: "enforce"}))
+    local.edit(
+        scene.state, types.Node, W1, lambda n: local.set_ability(n, Ability.NETWORK_POLICY.absent("old"))
+    )
     scene.change_node(**READY)
     assert (scene.assignment().tasks, entitled(scene.state, NET)) == ([], set())
-    local.edit(scene.state, types.Node, W1, lambda n: n.capabilities.features.append("network-policy"))
+    local.edit(scene.state, types.Node, W1, lambda n: local.set_ability(n, Ability.NETWORK_POLICY.present()))
     scene.settle()
     assert (len(scene.assignment().tasks), entitled(scene.state, NET)) == (1, {W1})
 
@@ -233,7 +238,6 @@ async def test_restarted_container_cancels_a_recall(scene: Scene) -> None:
 
 
 async def test_refusal_of_a_fixed_address_names_its_service(scene: Scene) -> None:
-    local.set_version(scene.state, V0_6)
     spec = types.ServiceSpec(name="db", image="host", command=["true"], networks=["open"])
     spec.addresses.add(address="10.0.2.5")
     await scene.api.CreateService(control.CreateServiceRequest(spec=spec), None)
@@ -320,7 +324,7 @@ async def test_docker_driver_is_sent_each_attachable_network_once(scene: Scene) 
             await method(request, None)
             assert cache.note(changes.take()) == woken
         newest = cache.of(scene.state.get(types.Node, W1))
-        assignment, known = message_of(newest, known, deltas=True).assignment, newest
+        assignment, known = message_of(newest, known).assignment, newest
         assert [each.name for each in assignment.attachable_networks] == sent
         merger.complete(assignment)
         assert [each.name for each in assignment.attachable_networks] == listed

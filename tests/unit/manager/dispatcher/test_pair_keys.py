@@ -5,10 +5,11 @@ from typing import Any
 
 import pytest
 from tests.unit.dispatcher_bench import Bench, assigned, running
+from tests.unit.obedient_worker import keys_of
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3
+from swarmnet.core.compat.version import CURRENT, OLDEST
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmnet.core.network.endpoints import public_key
 from swarmnet.core.network.gossip.signatures import Verifier
@@ -43,21 +44,11 @@ async def test_peers_get_the_public_key_and_each_replacement(bench: Bench) -> No
     assert bench.node(1).pair_key == public(3)
 
 
-async def test_0_1_0_worker_has_no_pair_key(bench: Bench) -> None:
-    assignment = await bench.worker(1).until(lambda a: peers(a) == {"node-w2": b""})
-    assert bench.node(1).pair_key == assignment.voucher == b""
-
-
 @pytest.mark.parametrize("key", [bytes(31), bytes(32)])
 async def test_invalid_pair_key_is_refused(bench: Bench, key: bytes) -> None:
     with pytest.raises(InvalidArgument, match="bad pair key"):
         await bench.worker(1, pair_key=key).ended()
     assert bench.node(1).pair_key == b""
-
-
-def keys_of(seed: int) -> dict[str, Any]:
-    key = PairKey(SecretBytes(bytes([seed]) * 32))
-    return {"pair_key": key.public, "signing_key": key.signing_key}
 
 
 async def set_version(bench: Bench, version: int) -> None:
@@ -77,36 +68,28 @@ def of_release(version: int) -> dict[str, Any]:
 async def test_a_worker_cannot_drop_a_key_that_it_had(bench: Bench, omitted: str) -> None:
     await bench.worker(1, **keys_of(1)).until(bool)
     before = bench.node(1)
-    with pytest.raises(PermissionDenied, match=f"sent no {omitted.replace('_', ' ')}"):
+    with pytest.raises(PermissionDenied, match="sent no pair key or no signing key"):
         await bench.worker(1, **keys_of(1) | {omitted: b""}).ended()
     assert bench.node(1) == before
 
 
-@pytest.mark.parametrize("omitted", ["pair_key", "signing_key"])
-async def test_from_cluster_version_0_2_on_every_worker_needs_both_keys(bench: Bench, omitted: str) -> None:
-    await set_version(bench, V0_2)
-    with pytest.raises(PermissionDenied, match=f"sent no {omitted.replace('_', ' ')}"):
-        await bench.worker(1, **of_release(V0_3) | keys_of(1) | {omitted: b""}).ended()
-
-
-@pytest.mark.parametrize(("version", "old"), [(V0_2, {}), (V0_3, keys_of(1))], ids=["0.1.0", "0.2.0"])
-async def test_a_worker_below_the_cluster_version_is_refused(
-    bench: Bench, version: int, old: dict[str, Any]
-) -> None:
+@pytest.mark.parametrize(("version", "old"), [(OLDEST, 0), (OLDEST, OLDEST - 1), (CURRENT, OLDEST)])
+async def test_a_worker_below_the_cluster_version_is_refused(bench: Bench, version: int, old: int) -> None:
     await set_version(bench, version)
     with pytest.raises(FailedPrecondition, match=f"worker w1 is too old .* cluster version is 0.{version}"):
-        await bench.worker(1, **old).ended()
-    assignment = await bench.worker(1, **of_release(V0_3) | keys_of(1)).until(bool)
+        await bench.worker(1, **of_release(old)).ended()
+    assert not bench.node(1).pair_key
+    assignment = await bench.worker(1, **of_release(version)).until(bool)
     assert assignment.cluster_version == version
 
 
 async def test_a_session_cannot_lower_the_version_that_it_registered_with(bench: Bench) -> None:
-    worker = bench.worker(1, **of_release(V0_3) | keys_of(1))
+    worker = bench.worker(1, **of_release(OLDEST) | keys_of(1))
     await worker.until(bool)
     worker.say(capabilities=types.NodeCapabilities(kernel="other"))
     worker.hang_up()
     await worker.ended()
-    assert bench.node(1).capabilities == types.NodeCapabilities(kernel="other", cluster_version=V0_3)
+    assert bench.node(1).capabilities == types.NodeCapabilities(kernel="other", cluster_version=OLDEST)
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class _Session(WorkerSession):
     def __init__(self, node_id: str, offered: Callable[[str], None]) -> None:
-        super().__init__(node_id, b"", deltas=False)
+        super().__init__(node_id, b"")
         self._offered_to = offered
 
     def offer(self, assignment: NodeAssignment) -> None:
@@ -71,7 +71,7 @@ def _remove_the_last(transaction: Transaction) -> None:
 
 
 async def test_question_about_a_change_follows_its_assignment() -> None:
-    store, sessions = Bench().store, {NODES[-1]: WorkerSession(NODES[-1], key_offer=b"", deltas=False)}
+    store, sessions = Bench().store, {NODES[-1]: WorkerSession(NODES[-1], key_offer=b"")}
     pusher, messages = Pusher(store, lambda: (), sessions, lambda _: None), sessions[NODES[-1]].messages()
     question = dispatcher.Question(applied=dispatcher.AppliedQuestion())
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
@@ -152,7 +152,7 @@ def _on_twenty_networks() -> Store:
 
 async def test_a_node_on_many_networks_takes_many_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher_pusher, "_PREPARING_S", 0.0)  # one network or task in a turn
-    session, given, turns = WorkerSession(NODES[0], key_offer=b"", deltas=False), [], 0
+    session, given, turns = WorkerSession(NODES[0], key_offer=b""), [], 0
     monkeypatch.setattr(session, "offer", given.append)
     pusher = Pusher(_on_twenty_networks(), lambda: (), {NODES[0]: session}, lambda _: None)
     running = asyncio.create_task(pusher.run())

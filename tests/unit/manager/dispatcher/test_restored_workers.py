@@ -31,12 +31,11 @@ def test_worker_with_advancing_counters_is_not_restored() -> None:
     report_ledgers(counters, 3, 4)
     assert not counters.check(hello(spoken=2, ledger=4))
     assert not counters.check(hello(b"another process", ledger=4))
-    assert not counters.check(dispatcher.Hello())
 
 
 async def test_messages_in_flight_at_a_new_session_are_not_counted_twice(bench: Bench) -> None:
     admission = bench.service.admission
-    first, second, third = (WorkerSession("node-w1", key_offer=b"", deltas=False) for _ in range(3))
+    first, second, third = (WorkerSession("node-w1", key_offer=b"") for _ in range(3))
     async with admission.admit(first, hello()), admission.admit(second, hello(spoken=3)):
         admission.record_contact(first, dispatcher.WorkerMessage())
         async with admission.admit(third, hello(spoken=3)):

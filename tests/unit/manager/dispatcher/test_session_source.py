@@ -1,6 +1,7 @@
 """The public address that the leader takes from the source of a worker's session."""
 
 import pytest
+from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import running
 from tests.unit.obedient_worker import LOCAL_PEER
 
@@ -13,7 +14,7 @@ FOLLOWER = {
     "data_path_translated": True,
     "follows_public_address": True,
     "host_addresses": [PRIVATE],
-    "capabilities": {"routes": ["192.168.1.0/24"]},
+    "capabilities": local.capabilities(routes=["192.168.1.0/24"]),
 }
 
 
@@ -53,7 +54,7 @@ async def test_only_a_follower_is_registered_at_its_source(bench, connect, descr
         pytest.param("192.168.1.1", {}, id="hairpin NAT"),
         pytest.param("10.8.0.1", {"data_path_address": GLOBAL}, id="private proxy"),
         pytest.param("%5B2001:db8::1%5D", {}, id="other IP version"),
-        pytest.param("", {}, id="forwarded by 0.4.0"),
+        pytest.param("", {}, id="unknown source"),
         pytest.param(NEW, {"data_path_translated": False}, id="own address advertised"),
     ],
 )

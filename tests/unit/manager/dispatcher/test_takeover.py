@@ -85,7 +85,7 @@ async def test_a_copy_does_not_win_the_race_when_the_worker_reconnects(
     await check_refused(copy, await admitted(bench, **hello(REAL)))
 
 
-@pytest.mark.parametrize("claims", [hello(REAL), {"life": b"8 random"}], ids=["by its proof", "of 0.2.0"])
+@pytest.mark.parametrize("claims", [hello(REAL), {"life": b"8 random"}], ids=["by its proof", "by its life"])
 async def test_worker_replaces_its_own_session_without_a_probe(bench: Bench, claims: dict[str, Any]) -> None:
     first = await admitted(bench, **claims)
     await admitted(bench, **claims)

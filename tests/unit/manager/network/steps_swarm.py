@@ -8,7 +8,6 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_5
 from swarmnet.core.network.changes.encrypting import progress_word
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
@@ -38,7 +37,6 @@ class Swarm:
         plain = local.network("net", encrypted=False)
         plain.port = 4789
         local.fill(self.state, *nodes, plain, *tasks)
-        local.set_version(self.state, V0_5)
         self.new_leader()
 
     @property
@@ -58,11 +56,14 @@ class Swarm:
         local.settle(self.state, self._keys.plan, now=self.now)
         return progress_word(self.network)
 
-    def report(self, *workers: str, on_network: bool = True, **fields: Any) -> None:
+    def report(self, *workers: str, on_network: bool = True, switched: bool = False, **fields: Any) -> None:
         """Report the current step and that all peers are heard, unless `fields` say otherwise."""
         scope = {"scope": NET, "step": self.network.step, "heard": [1, 2], **fields}
         for each in workers:
             report = dispatcher.KeyReport(scopes=[{"scope": GOSSIP_SCOPE}, *[scope] * on_network])
+            if not on_network:
+                report.inventory.tag = self.acks.inventories.assign(f"node-{each}", ())
+            report.inventory.switched.extend([NET] * switched)
             self.acks.put(f"node-{each}", report)
 
     def change_node(self, worker: str, **fields: Any) -> None:

@@ -11,7 +11,6 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.moment import Moment
 from swarmnet.core.network.endpoints import Endpoint, number_of, public_key, sign, verify
 from swarmnet.core.schema import new_state
@@ -20,6 +19,7 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher.assignment import _common
 from swarmnet.manager.loops.loop import AGAIN
+from swarmnet.manager.migrations.oldest import raise_to_oldest
 from swarmnet.manager.network import endpoint_keys
 from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, OVERLAP_S, EndpointKeys, replace_endpoint_key
 from swarmnet.manager.orchestrator import allocator, scheduler
@@ -103,7 +103,7 @@ def test_second_replacement_also_replaces_the_announced_key() -> None:
     assert local.settle(state, EndpointKeys(may_sign).plan, now=now + ANNOUNCE_S) == now + 5 + ANNOUNCE_S
 
 
-def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a_service() -> None:
+def test_migration_brings_the_id_key_and_revokes_an_attachment_that_imitates_a_service() -> None:
     state, keys = swarm(1), EndpointKeys(may_sign)
     (genuine,) = local.tasks(state)
     imitation = types.Task()
@@ -113,11 +113,8 @@ def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a
     victim = local.service("victim", 0)
     victim.meta.id = "s" * 16 + "imitation"
     local.put(state, imitation, victim)
-    local.set_version(state, V0_2)
-    assert local.settle(state, keys.plan) is None
-    assert not private(state).id_key
-
-    local.set_version(state, V0_3)
+    local.edit(state, store.ClusterSecrets, "cluster", lambda held: held.ClearField("id_key"))
+    assert local.commit(state, lambda t: raise_to_oldest(t, local.NOW))
     due: float | None = local.NOW
     while due is not None:
         due = local.settle(state, keys.plan, now=due)
@@ -125,7 +122,7 @@ def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a
     assert len(id_key) == 32
     assert public_key(OLD) not in trusted_keys(state)
     assert {task.meta.id for task in local.tasks(state) if task.attachments[0].signature} == {genuine.meta.id}
-    assert local.settle(state, EndpointKeys(may_sign).plan) is None
+    assert not local.commit(state, lambda t: raise_to_oldest(t, local.NOW))
     assert private(state).id_key == id_key
 
 
@@ -144,7 +141,7 @@ def test_numbers_grow_with_each_assignment_of_an_address() -> None:
     assert seen[0][1] > 0
 
 
-def test_signatures_of_0_1_0_are_renewed_with_a_number() -> None:
+def test_signatures_of_state_format_1_are_renewed_with_a_number() -> None:
     state = swarm(230)
     for task in local.tasks(state):
         (attachment,) = task.attachments

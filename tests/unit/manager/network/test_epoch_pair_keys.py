@@ -8,7 +8,7 @@ from tests.unit.manager.network.test_keymanager import NET, Swarm, task
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT, V0_2
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network.keys.epoch_pair_keys import decode
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
@@ -93,10 +93,3 @@ def test_holder_that_never_got_the_epoch_does_not_delay_forward_secrecy():
     assert published(swarm) == {}
     send_with_boot_key(swarm, "node-w1", FIRST)
     assert published(swarm) == {2: {1: FIRST}}
-
-
-def test_nothing_is_published_while_some_nodes_are_older() -> None:
-    swarm = swarm_at(V0_2)
-    report(swarm, "node-w1", {1: FIRST}, SECOND)
-    swarm.ask(NET)
-    assert published(swarm) == {}

@@ -7,7 +7,6 @@ from tests.unit.manager.network.test_steps import BOTH, reach_retire
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_5, V0_6
 from swarmnet.core.network.datapath.desired import network_name
 from swarmnet.core.store.state import Applied, Transaction
 from swarmnet.core.text.timestamps import stamp
@@ -23,7 +22,6 @@ class Third(Swarm):
     def __init__(self):
         super().__init__()
         local.put(self.state, local.node("w3", 3))
-        local.set_version(self.state, V0_6)
         self.unassigned()
 
     def assigned(self):
@@ -41,12 +39,6 @@ class Third(Swarm):
 
     def fails_to_remove(self):
         self.reports(namespaces=[network_name(NET)])
-
-    def reports_as_0_5(self):
-        self.report("w3", on_network=False)
-
-    def mixed(self):
-        local.set_version(self.state, V0_5)
 
     def attaches(self):
         endpoint = types.NetworkEndpoint(meta={"id": "lease"}, node_id=W3, interface={"network_id": NET})
@@ -82,7 +74,6 @@ class Third(Swarm):
         ("reports down new_leader", "on"),
         ("reports registers down", "on"),
         ("assigned reports unassigned reports down", "on"),
-        ("reports_as_0_5", "on"),
         ("down", "incomplete"),
         ("reports reelected down", "incomplete"),
         ("reports assigned unassigned down", "incomplete"),
@@ -93,8 +84,6 @@ class Third(Swarm):
         ("reports assigned new_leader unassigned repeats down", "incomplete"),
         ("reports down registers assigned new_leader down", "incomplete"),
         ("reports down restore", "incomplete"),
-        ("reports_as_0_5 down", "incomplete"),
-        ("mixed reports down", "incomplete"),
     ],
 )
 async def test_encryption_waits_only_for_a_worker_that_may_have_the_network(history, progress):

@@ -8,7 +8,6 @@ from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swar
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3, V0_4, V0_5
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Event, Transaction
@@ -27,14 +26,14 @@ def in_udp(peer="w2"):
 
 
 def report(state, name, **fields):
-    reported = types.NodeCapabilities(**{"underlay_mtu": 1500, **fields})
+    reported = local.capabilities(**{"underlay_mtu": 1500, **fields})
     local.edit(state, types.Node, f"node-{name}", lambda node: node.capabilities.CopyFrom(reported))
 
 
 class Swarm:
     """An encrypted network with tasks on the workers `on`, and a narrow node w3 that is not on it."""
 
-    def __init__(self, cidr="10.0.1.0/24", version=V0_5, on=(1, 2)):
+    def __init__(self, cidr="10.0.1.0/24", on=(1, 2)):
         self.state, self._loop = new_state(), NetworkMtus()
         nodes = (local.node(f"w{each}", each, capabilities={"underlay_mtu": 1500}) for each in on)
         local.fill(self.state, *nodes, local.network("net", cidr), local.service("web", len(on), ["net-net"]))
@@ -42,7 +41,6 @@ class Swarm:
             self.state, trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan
         )
         local.put(self.state, local.node("w3", 3, capabilities={"underlay_mtu": 1000}))
-        local.set_version(self.state, version)
         assert self.mtu() == 0
 
     def mtu(self, at_s=0):
@@ -62,12 +60,11 @@ class Swarm:
         )
 
 
-@pytest.mark.parametrize(("version", "mtu"), [(V0_4, 1408), (V0_5, 0)])
-def test_lanes_lower_the_mtu_for_workers_that_may_not_know_them(version, mtu):
-    swarm = Swarm(version=version)
+def test_lanes_count_when_the_mtu_is_lowered():
+    swarm = Swarm()
     local.edit(swarm.state, types.Network, "net-net", lambda network: network.lane_indices.extend((7, 8)))
     report(swarm.state, "w1", conditions=[narrow(1000, "w3")])  # makes the loop look again
-    assert swarm.mtu() == mtu
+    assert swarm.mtu() == 0
     report(swarm.state, "w1", underlay_mtu=1400)
     assert swarm.mtu() == 1308
 
@@ -94,12 +91,10 @@ def test_mtu_fits_the_paths_between_the_networks_own_nodes(reported, mtu):
     assert swarm.mtu() == mtu
 
 
-def test_path_too_narrow_for_ipv6_is_ignored_once_all_workers_ignore_it():
-    swarm = Swarm("fd00:1::/64", V0_4)
+def test_path_too_narrow_for_ipv6_is_ignored():
+    swarm = Swarm("fd00:1::/64")
     report(swarm.state, "w1", conditions=[narrow(1280)])
-    assert swarm.mtu() == 1280
-    local.set_version(swarm.state, V0_5)
-    assert (swarm.mtu(1), swarm.mtu(61)) == (1280, 0)
+    assert swarm.mtu() == 0
 
 
 def test_mtu_does_not_follow_a_drained_node_that_stays_on_the_network():
@@ -173,17 +168,9 @@ def test_mtu_rises_after_the_narrow_node_has_left():
     assert (swarm.mtu(1), swarm.mtu(61)) == (1316, 0)
 
 
-def test_mtu_is_set_once_all_nodes_can_follow():
-    swarm = Swarm(version=V0_3)
-    report(swarm.state, "w1", underlay_mtu=1400)
-    assert swarm.mtu() == 0
-    local.set_version(swarm.state, V0_4)
-    assert swarm.mtu() == 1316
-
-
 @pytest.mark.parametrize("option", ["mtu", "com.docker.network.driver.mtu"])
 async def test_update_changes_and_removes_an_explicit_mtu(option):
-    api = make_api(store := make_swarm(), FakeManagers())
+    api = make_api(make_swarm(), FakeManagers())
     request = control.CreateNetworkRequest(name="new", subnets=["fd00:1::/64"], options={option: "1400"})
     await api.CreateNetwork(request, NO_CONTEXT)
 
@@ -191,10 +178,6 @@ async def test_update_changes_and_removes_an_explicit_mtu(option):
         network = await api.UpdateNetwork(control.UpdateNetworkRequest(ref="new", **fields), NO_CONTEXT)
         return network.mtu, dict(network.options)
 
-    local.set_version(store.state, V0_3)
-    with pytest.raises(FailedPrecondition, match=r"needs release 0\.4"):
-        await update(mtu=1300)
-    local.set_version(store.state, V0_4)
     for bad in (1279, 65001):
         with pytest.raises(InvalidArgument):
             await update(mtu=bad, policy="learn")
@@ -232,8 +215,7 @@ async def test_automatic_subnet_avoids_a_managers_address():
 )
 def test_refusal_to_encrypt_recommends_an_mtu_that_is_then_accepted(conditions, fits):
     state = Swarm().state
-    report(state, "w1", esp=True)
-    report(state, "w2", esp=True, conditions=conditions)
+    report(state, "w2", conditions=conditions)
     network = types.Network(meta={"id": "net-net"}, mtu=1450)
     with pytest.raises(FailedPrecondition, match=f"at most {fits}"):
         request_encryption(Transaction(state), network, local.NOW)

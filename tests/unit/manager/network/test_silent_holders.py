@@ -5,7 +5,7 @@ from tests.unit import local_raft as local
 from tests.unit.core.test_audit import key_events
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT, V0_5
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network.endpoints import mac_of, number_of
 from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.schema import new_state
@@ -146,12 +146,6 @@ def test_departure_of_a_node_that_knows_the_key_ends_the_wait(node, knows_key, r
     else:
         local.commit(swarm.state, lambda t: rekey_without(t, f"node-{node}", reason))
     assert swarm.rotation() == (reason if knows_key else "")
-
-
-def test_rotation_is_not_deferred_below_cluster_version_0_6():
-    swarm = Swarm(V0_5)
-    swarm.retire("web")
-    assert swarm.rotation() == "node down"
 
 
 def test_scheduled_key_is_issued_to_a_down_node_only_when_it_returns():

@@ -7,7 +7,7 @@ from tests.unit.manager.network.steps_swarm import NET, Swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_4
+from swarmnet.core.abilities import esp_row
 from swarmnet.core.compat.wording import NODE_LEFT
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import ROTATION_DEADLINE_S
@@ -106,14 +106,13 @@ async def test_network_is_not_encrypted_while_a_worker_may_have_missed_it(swarm,
 @pytest.mark.parametrize(
     ("capabilities", "mtu", "message"),
     [
-        ({"esp": False, "esp_reason": "it lacks esp4\nLoad it."}, None, "w2 is on it, and it lacks esp4"),
-        ({"esp": True, "underlay_mtu": 640}, None, "MTU of 556, but they need 576"),
-        ({"esp": True, "underlay_mtu": 1500}, 1450, "MTU of 1416, but the network sets 1450"),
+        (local.capabilities(esp_row("it lacks esp4\nLoad it.")), None, "w2 is on it, and it lacks esp4"),
+        (local.capabilities(underlay_mtu=640), None, "MTU of 556, but they need 576"),
+        (local.capabilities(underlay_mtu=1500), 1450, "MTU of 1416, but the network sets 1450"),
     ],
 )
 async def test_request_changes_nothing_unless_every_node_can_encrypt(swarm, capabilities, mtu, message):
-    reported = types.NodeCapabilities(**capabilities)
-    local.edit(swarm.state, types.Node, "node-w2", lambda node: node.capabilities.CopyFrom(reported))
+    local.edit(swarm.state, types.Node, "node-w2", lambda node: node.capabilities.CopyFrom(capabilities))
     before = swarm.state.index
     with pytest.raises(FailedPrecondition, match=message):
         await swarm.update(encrypted=True, mtu=mtu)
@@ -127,13 +126,6 @@ async def test_network_without_tasks_needs_an_mtu_that_fits_some_worker(swarm):
         await swarm.update(encrypted=True, mtu=1450)
     swarm.change_node("w2", capabilities={"underlay_mtu": 9000})
     assert (await swarm.update(encrypted=True, mtu=1450)).HasField("encrypting")
-
-
-async def test_request_needs_every_node_to_have_the_feature(swarm):
-    local.set_version(swarm.state, V0_4)
-    with pytest.raises(FailedPrecondition, match=r"needs release 0\.5"):
-        await swarm.update(encrypted=True)
-    assert not (await swarm.update(mtu=1300)).former_mtus
 
 
 def test_worker_that_has_switched_makes_a_restored_network_follow(swarm):

@@ -9,9 +9,7 @@ from tests.unit.control_api import FakeManagers, make_api
 from tests.unit.manager.loops.test_loops_leader import Swarm
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_3
 from swarmnet.core.errors import InUse
 from swarmnet.core.network.endpoints import Endpoint, verify
 from swarmnet.core.network.keys import rotation
@@ -28,11 +26,6 @@ from swarmnet.manager.orchestrator.allocator import Allocator
 NET = "net-net"
 
 
-def enable(state: State) -> None:
-    local.set_version(state, V0_3)
-    local.edit(state, store.ClusterSecrets, "cluster", lambda held: setattr(held, "id_key", bytes(32)))
-
-
 def connect(node: str) -> Callable[[Transaction], None]:
     owner = types.EndpointOwner(kind="test")
     return lambda transaction: create_endpoint(
@@ -44,7 +37,6 @@ def connect(node: str) -> Callable[[Transaction], None]:
 async def swarm() -> AsyncIterator[Swarm]:
     made = Swarm()
     await made.start()
-    enable(made.store.state)
     yield made
     await made.stop()
 
@@ -53,7 +45,6 @@ async def swarm() -> AsyncIterator[Swarm]:
 def state() -> State:
     made = new_state()
     local.fill(made, local.node("w1", 1), local.network("net"))
-    enable(made)
     return made
 
 

@@ -9,8 +9,7 @@ from tests.unit.control_api import FakeManagers, create_service, make_api, make_
 from tests.unit.manager.orchestrator.test_scheduler import ALL, only_message, swarm
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.store.state import Rejected, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.cluster.node_names import claim_name
@@ -76,25 +75,6 @@ def test_hostname_cannot_be_taken_in_another_case() -> None:
     assert isinstance(state.apply(state.index + 1, commands[1]), Rejected)
     claim_name(Transaction(state), second)
     assert second.name_taken
-
-
-@pytest.mark.parametrize(
-    "fields",
-    [
-        {"constraints": ["node.Labels.a==b"]},
-        {"constraints": ["node.ip==::1"]},
-        {"placement_preferences": ["spread=node.id"]},
-    ],
-)
-async def test_new_keys_wait_until_no_older_manager_can_lead(fields: dict[str, Any]) -> None:
-    store = make_swarm()
-    api = make_api(store, FakeManagers())
-    local.set_version(store.state, V0_2)
-    local.put(store.state, local.node("old", 9, role=types.ROLE_MANAGER))
-    with pytest.raises(FailedPrecondition, match=r"0\.3\.0"):
-        await create_service(**fields)(api)
-    local.set_version(store.state, V0_3)
-    await create_service(**fields)(api)
 
 
 @pytest.mark.parametrize("fields", [{"constraints": ["node.ip==w1"]}, {"platforms": ["amd64"]}])

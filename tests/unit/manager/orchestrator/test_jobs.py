@@ -154,27 +154,6 @@ async def test_task_that_completes_while_stopping_counts_as_done(
     assert await counts(api) == (0, before - 1, 1)
 
 
-async def test_features_unknown_to_an_older_manager_are_refused(api: Control, store: Store) -> None:
-    local.edit(store.state, types.Node, "node-m2", lambda node: node.ClearField("key_derivation"))
-    await create_service(name="plain")(api)
-    with pytest.raises(FailedPrecondition, match=r"manager m2 .* does not support jobs"):
-        await create_service(mode=JOB)(api)
-    for key in ("engine.labels.disk", "node.platform.os"):
-        with pytest.raises(FailedPrecondition, match=f"does not support constraints by {key}"):
-            await create_service(constraints=["node.role==worker", f"{key}==x"])(api)
-    await create_service(constraints=["node.labels.disk==x"])(api)
-    subnet = types.Subnet(cidr="10.9.0.0/24", gateway="10.9.0.1")
-    await api.CreateNetwork(
-        control.CreateNetworkRequest(name="usual", subnets=[subnet.cidr, "fd00:9::/64"], details=[subnet]),
-        NO_CONTEXT,
-    )
-    subnet = types.Subnet(cidr="10.8.0.0/24", aux_addresses={"printer": "10.8.0.9"})
-    with pytest.raises(FailedPrecondition, match="does not support reserved addresses"):
-        await api.CreateNetwork(
-            control.CreateNetworkRequest(name="new", subnets=[subnet.cidr], details=[subnet]), NO_CONTEXT
-        )
-
-
 async def test_options_that_do_not_apply_to_the_mode_are_refused(api: Control) -> None:
     with pytest.raises(InvalidArgument, match="a job has no update policy"):
         await create_service(mode=JOB, update=types.UpdatePolicy(parallelism=2))(api)

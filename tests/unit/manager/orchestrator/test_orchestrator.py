@@ -196,16 +196,8 @@ def test_down_node_has_tasks_replaced_and_networks_rekeyed() -> None:
     orphans = [t for t in local.tasks(state, ended=True) if t.state == types.TASK_STATE_ORPHANED]
     assert [(t.node_id, t.message) for t in orphans] == [("node-w2", "node w2 is down")]
     assert Counter(t.node_id for t in local.tasks(state)) == {"node-w1": 2, "node-w3": 1}
-    requested = {s.meta.id: s.reason for s in state.all(types.KeyScope) if s.again}
-    assert requested == {"net-net": "node down"}
-
-
-def test_fenced_node_has_tasks_replaced_without_second_rotation() -> None:
-    state = swarm(local.service("web", 3, ["net-net"]))
-    local.edit(state, types.Node, "node-w2", lambda n: setattr(n, "fenced", True))
-    local.settle(state, *ALL)
-    assert {t.node_id for t in local.tasks(state)} == {"node-w1", "node-w3"}
-    assert not any(scope.again for scope in state.all(types.KeyScope))
+    requested = {s.meta.id: s.deferred_for for s in state.all(types.KeyScope) if s.again or s.deferred_for}
+    assert requested == {"net-net": [2]}
 
 
 def test_slot_with_duplicate_tasks_keeps_the_running_one() -> None:
@@ -287,10 +279,10 @@ def test_global_service_has_a_task_on_every_eligible_node() -> None:
     assert sorted(t.node_id for t in local.tasks(state)) == ["node-w1", "node-w2", "node-w4"]
 
 
-def test_global_service_leaves_down_node_and_returns_with_it() -> None:
+def test_global_service_keeps_one_task_through_its_nodes_outage() -> None:
     state = swarm(global_service())
     node_state(state, "node-w1", types.NODE_STATE_DOWN)
-    assert sorted(t.node_id for t in local.tasks(state)) == ["node-w2", "node-w3"]
+    assert sorted(t.node_id for t in local.tasks(state) if not t.unreachable) == ["node-w2", "node-w3"]
     node_state(state, "node-w1", types.NODE_STATE_READY)
     assert sorted(t.node_id for t in local.tasks(state)) == ["node-w1", "node-w2", "node-w3"]
 

@@ -9,7 +9,6 @@ from tests.unit.manager.orchestrator.test_quorums import pass_time
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
-from swarmnet.core.compat.version import V0_7
 from swarmnet.core.orchestrator.preparation import FAILED, READY, REQUESTED, promised_node
 from swarmnet.core.orchestrator.slots import updates
 from swarmnet.manager.dispatcher.assignment import Assignments
@@ -89,11 +88,6 @@ def test_no_worker_is_asked_if_there_is_nothing_to_fetch(spec):
     world.update("web", **spec)
     world.settle()
     assert is_updated(world)
-
-
-def test_swarm_with_older_nodes_stops_first():
-    begin_slow_update(world := World(service(), version=V0_7))
-    assert versions(world) == [2]
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,10 @@ from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.abilities import Ability
-from swarmnet.core.compat.version import V0_7, V0_8
+from swarmnet.core.abilities import Ability, esp_row
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.endpoints import Claim, Endpoint, claim, public_key, verify
 from swarmnet.core.orchestrator.constraints import parse_constraint
-from swarmnet.core.orchestrator.node_features import FEATURES
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Rejected, State, Transaction
@@ -22,7 +20,7 @@ from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.orchestrator import allocator, scheduler
 
 ALL = (trusting_orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
-NO_ESP = types.NodeCapabilities(esp=False, esp_reason="no module esp4\nLoad it.", images=["host"])
+NO_ESP = local.capabilities(esp_row("no module esp4\nLoad it."), images=["host"])
 
 
 def swarm(*objects: object) -> State:
@@ -87,38 +85,14 @@ def test_an_encrypted_network_needs_nodes_with_esp() -> None:
     assert only_message(state) == f"no suitable node ({reason})"
 
 
-def test_newer_mount_options_need_an_upgraded_worker() -> None:
-    web = local.service("web", 1)
-    web.spec.mounts.add(type=types.MOUNT_TYPE_BIND, source="/", target="/x", bind_propagation="rslave")
-    web.spec.mounts.add(source="data", target="/y", volume_labels={"a": "b"})
-    state = swarm(local.node("w1", 1), web)
-    assert "1 node in need of an upgrade: w1: no bind-propagation, volume-label" in only_message(state)
-    known = types.NodeCapabilities(features=FEATURES)
-    local.edit(state, types.Node, "node-w1", lambda node: node.capabilities.MergeFrom(known))
-    local.settle(state, *ALL)
-    assert [task.node_id for task in local.tasks(state)] == ["node-w1"]
-
-
-@pytest.mark.parametrize(
-    ("version", "image", "is_placed"), [(V0_7, "host", False), (V0_7, "nginx", True), (V0_8, "host", True)]
-)
-def test_log_attributes_need_a_new_worker_or_a_container(version: int, image: str, is_placed: bool) -> None:
-    node = local.node("w1", 1)
-    node.capabilities.MergeFrom(
-        types.NodeCapabilities(cluster_version=version, features=FEATURES, executors=["docker"])
-    )
-    web = local.service("web", 1, image=image, log_driver={"options": {"tag": "x"}})
-    (task,) = local.tasks(swarm(node, web))
-    assert bool(task.node_id) == is_placed
-    assert is_placed or "1 node in need of an upgrade for a process task's log option tag" in task.message
-
-
 def test_egress_rules_need_a_node_that_can_enforce_them() -> None:
     web = local.service("web", 1)
     web.spec.allow_to.add(destination="example.com")
-    state = swarm(local.node("w1", 1), web)
+    state = swarm(local.node("w1", 1, capabilities={"abilities": [Ability.EGRESS_POLICY.absent("old")]}), web)
     assert "1 node unable to enforce egress rules: w1" in only_message(state)
-    local.edit(state, types.Node, "node-w1", lambda node: node.capabilities.features.append("egress-policy"))
+    local.edit(
+        state, types.Node, "node-w1", lambda node: local.set_ability(node, Ability.EGRESS_POLICY.present())
+    )
     local.settle(state, *ALL)
     assert [task.node_id for task in local.tasks(state)] == ["node-w1"]
 
@@ -135,15 +109,21 @@ def test_egress_rules_need_a_node_that_can_enforce_them() -> None:
     ],
 )
 def test_task_waits_with_the_remedy_until_a_node_is_able(ability: Ability, limits: dict[str, int]) -> None:
-    web, node, older = local.service("web", 1, ["net-net"]), local.node("w1", 1), local.node("w2", 2)
+    web, node, able = local.service("web", 1, ["net-net"]), local.node("w1", 1), local.node("w2", 2)
     web.spec.limits.CopyFrom(types.Resources(**limits))
-    node.capabilities.abilities.append(ability.absent("it is off", "Turn it on."))
+    local.set_ability(node, ability.absent("it is off", "Turn it on."))
     state = swarm(node, local.network("net"), web)
     assert only_message(state) == f"no suitable node (1 node {ability.lacking}: w1: it is off. Turn it on)"
-    older.capabilities.features.extend(FEATURES)
-    local.put(state, older)
+    local.put(state, able)
     local.settle(state, *ALL)
     assert [task.node_id for task in local.tasks(state)] == ["node-w2"]
+
+
+def test_ability_that_a_node_has_not_reported_counts_as_absent() -> None:
+    node = local.node("w1", 1)
+    node.capabilities.ClearField("abilities")
+    state = swarm(node, local.network("net", encrypted=False), local.service("web", 1, ["net-net"]))
+    assert "unable to balance connections: w1: its worker has not reported" in only_message(state)
 
 
 @pytest.mark.parametrize(("image", "placed"), [("nginx", True), ("host", False)])
@@ -151,7 +131,7 @@ def test_an_engine_limits_its_own_containers(image: str, placed: bool) -> None:
     web, node = local.service("web", 1), plain_node("w1", 1)
     web.spec.image, web.spec.limits.memory_bytes = image, 1 << 26
     node.capabilities.executors.append("docker")
-    node.capabilities.abilities.append(Ability.MEMORY_LIMIT.absent("read-only"))
+    local.set_ability(node, Ability.MEMORY_LIMIT.absent("read-only"))
     assert [bool(task.node_id) for task in local.tasks(swarm(node, web))] == [placed]
 
 
@@ -168,9 +148,9 @@ def test_unencrypted_network_does_not_need_esp() -> None:
         {"networks": ["net-secret"]},
         {"image": "nginx"},
         {"constraints": ["node.labels.zone==a"]},
-        {"mounts": [types.Mount(source="data", target="/data", volume_labels={"a": "b"})]},
+        {"log_driver": {"name": "syslog"}},
     ],
-    ids=["encryption", "image", "constraint", "feature"],
+    ids=["encryption", "image", "constraint", "executor"],
 )
 def test_services_scheduled_together_are_filtered_by_their_own_needs(needs: dict[str, Any]) -> None:
     """The scheduler caches filter results within a pass, so every need must be part of the cache key."""
@@ -181,7 +161,6 @@ def test_services_scheduled_together_are_filtered_by_their_own_needs(needs: dict
 
 
 def test_each_filter_explains_its_rejections() -> None:
-    fenced = local.node("w1", 1, fenced=True, message="fenced: no acknowledgement")
     down = local.node("w2", 2, message="no heartbeat for 15 s")
     down.state = types.NODE_STATE_DOWN
     drained = local.node("w3", 3, availability=types.AVAILABILITY_DRAIN)
@@ -193,10 +172,9 @@ def test_each_filter_explains_its_rejections() -> None:
     without_esp = plain_node("w5", 5)
     without_esp.labels["zone"] = "a"
     bare = local.node("w6", 6, labels={"zone": "a"})
-    state = swarm(fenced, down, drained, manager, elsewhere, without_esp, bare, local.network("net"), service)
+    state = swarm(down, drained, manager, elsewhere, without_esp, bare, local.network("net"), service)
     assert only_message(state) == (
-        "no suitable node (1 node fenced: w1: fenced: no acknowledgement; "
-        "1 node not ready: w2: no heartbeat for 15 s; 1 node paused or drained: w3; "
+        "no suitable node (1 node not ready: w2: no heartbeat for 15 s; 1 node paused or drained: w3; "
         "constraint node.labels.zone==a not met by 1 node; 1 node without ESP: w5: no module esp4. Load it; "
         'image "nginx" not on 1 node: `swarmnet image load --all` puts it there)'
     )

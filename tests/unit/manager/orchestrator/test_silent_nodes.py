@@ -5,7 +5,6 @@ from tests.sim.slot_world import RUNNING, VOLUME, World
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT, V0_5
 
 PINNED = ["node.hostname==w1"]
 ONCE = {"condition": types.RESTART_CONDITION_NONE}
@@ -61,9 +60,8 @@ def test_result_of_a_silent_node_is_adopted(spec):
     assert [task.state for task in world.tasks("app")] == [types.TASK_STATE_COMPLETE]
 
 
-@pytest.mark.parametrize("version", [V0_5, CURRENT])
-def test_global_service_keeps_the_records_that_its_logs_need(version):
-    world = down(local.service("app", **GLOBAL), version=version)
+def test_global_service_keeps_the_records_that_its_logs_need():
+    world = down(local.service("app", **GLOBAL))
     heal(world)
     assert {task.meta.id for task in world.tasks("app")} == {task.meta.id for task in world.starts}
 
@@ -130,14 +128,3 @@ def test_reboots_use_no_restart_attempt(condition):
         world.hosts["w1"].reboot()
         world.settle(waits=False)
     assert [task.state for task in world.tasks("app")] == [*[types.TASK_STATE_SHUTDOWN] * 4, RUNNING]
-
-
-def test_worker_of_0_5_gets_time_to_stop_an_orphan_before_its_successor_starts():
-    spec = {"mounts": VOLUME, "constraints": PINNED, "stop_grace_period": {"seconds": 60}}
-    world = down(local.service("db", **spec), version=V0_5)
-    world.reconnect("w1")
-    world.now += 60
-    world.settle(waits=False)
-    assert len(world.starts) == 1
-    world.settle()
-    assert len(world.starts) == 2

@@ -8,6 +8,7 @@ from tests.unit import local_raft as local
 from tests.unit.willing_workers import BAD, HOPELESS, LOOPS, finish, policy, rest, running, update, web, work
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.identity.node_status import set_node_message
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.orchestrator.slots import updates
 from swarmnet.core.schema import new_state
@@ -252,7 +253,7 @@ def wanted(state: State) -> dict[int, str]:
 
 
 @pytest.mark.parametrize("ran", [False, True])
-@pytest.mark.parametrize("how", ["down", "drained"])
+@pytest.mark.parametrize("how", ["left", "drained"])
 def test_update_waits_for_replacement_of_task_that_lost_its_node(how: str, ran: bool) -> None:
     state = swarm(max_replicas_per_node=1)
     update(state, NOW)
@@ -261,8 +262,11 @@ def test_update_waits_for_replacement_of_task_that_lost_its_node(how: str, ran: 
         work(state, NOW)
     if ran:
         work(state, NOW)
-    if how == "down":
+    if how == "left":
         local.edit(state, types.Node, new[0].node_id, lambda n: setattr(n, "state", types.NODE_STATE_DOWN))
+        local.edit(
+            state, types.Node, new[0].node_id, lambda n: set_node_message(n, "left", types.ABSENCE_LEFT)
+        )
     else:
         availability(state, new[0].node_id, types.AVAILABILITY_DRAIN)
     rest(state, NOW)

@@ -20,7 +20,7 @@ from tests.unit.raft_cluster import CLUSTER, certificate, name_of
 from tests.unit.raft_peer import Peer
 
 from swarmnet.api.v1 import raft_pb2 as raft
-from swarmnet.core.compat.version import V0_3
+from swarmnet.core.compat.version import CURRENT, OLDEST
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.ca.authority import Authority
@@ -173,7 +173,7 @@ async def test_two_hosts_at_one_address_do_not_alternate() -> None:
         welcomes, peers = [], []  # Python 3.13+ closes unreferenced connections
         for speaker in (b"first", b"second", b"first"):
             peers.append(await Peer.connect(CERTIFICATES[PEER], here.me))
-            peers[-1].send(raft.RaftHello(member=here_too, speaker=speaker))
+            peers[-1].send(raft.RaftHello(member=here_too, speaker=speaker, cluster_version=CURRENT))
             welcomes.append(await peers[-1].welcome())
         refused = raft.RaftWelcome(refused=True, rival=here_too.raft_address)
         assert welcomes == [raft.RaftWelcome(), raft.RaftWelcome(), refused]
@@ -185,12 +185,12 @@ async def test_two_hosts_at_one_address_do_not_alternate() -> None:
 
 async def test_a_manager_below_the_cluster_version_is_refused_until_it_is_upgraded() -> None:
     async with wire_of(HERE, member(PEER)) as (here, _):
-        here.min_version = V0_3
-        for version, welcome in ((0, raft.RaftWelcome(wait=True)), (V0_3, raft.RaftWelcome())):
+        for version, welcome in ((OLDEST - 1, raft.RaftWelcome(wait=True)), (OLDEST, raft.RaftWelcome())):
             peer = await Peer.connect(CERTIFICATES[PEER], here.me)
             peer.send(raft.RaftHello(member=message_of(member(PEER)), cluster_version=version))
             assert await peer.welcome() == welcome
             assert here.version_of(PEER) == version
+            assert here.below_oldest() == [member(PEER).address] * (version < OLDEST)
             peer.close()
 
 

@@ -13,7 +13,7 @@ from tests.unit.manager.control.test_clients import ROOT
 from tests.unit.manager.server.test_listed_keys import MANAGER, W1, WORKER, Keys, caller_of
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT, V0_2
+from swarmnet.core.compat.version import CURRENT, V0_7
 from swarmnet.core.errors import FailedPrecondition, NoLeader, PermissionDenied, Unauthenticated, Unavailable
 from swarmnet.manager.identity import UnlistedKey, set_caller
 from swarmnet.manager.raft.transport.trust import Trust
@@ -189,7 +189,7 @@ async def test_joining_raft_needs_the_role_a_listed_key_the_release_and_a_majori
     with pytest.raises(UnlistedKey):
         await manager.join(manager.unlisted(manager.peer))
     with pytest.raises(FailedPrecondition, match="too old"):
-        await manager.join(manager.peer, V0_2)
+        await manager.join(manager.peer, V0_7)
     manager.raft.has_majority = False
     with pytest.raises(NoLeader):
         await manager.join(manager.peer)

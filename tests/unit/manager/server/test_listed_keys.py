@@ -12,7 +12,7 @@ from tests.unit.manager.control.test_clients import ROOT, Swarm
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT, V0_2
+from swarmnet.core.compat.version import CURRENT, UNKNOWN
 from swarmnet.core.errors import PermissionDenied, Unauthenticated
 from swarmnet.core.identity.certificates import parse_certificates
 from swarmnet.core.identity.clients import legacy_client, put_client, remove_client
@@ -29,8 +29,8 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.host.node.identity import make_request
 from swarmnet.manager.ca.authority import Authority, Subject, subject_of
 from swarmnet.manager.cluster import root_rotation
-from swarmnet.manager.cluster.cluster_version import VersionMonitor
 from swarmnet.manager.identity import Caller, CallerRole, UnlistedKey, set_caller
+from swarmnet.manager.migrations.oldest import raise_to_oldest
 from swarmnet.manager.raft.transport.trust import Trust
 from swarmnet.manager.server.key_check import BEHIND_S, ListedClients, LocalKeyCheck, check_key, list_own_key
 
@@ -87,12 +87,9 @@ class Keys(Swarm):
             local.edit(self.store.state, types.Node, node_id, lambda n, k=name, v=value: setattr(n, k, v))  # type: ignore[misc]
 
     def upgrade(self) -> None:
-        """Have the version monitor find that all nodes support this release."""
-        state = self.store.state
-        local.set_version(state, V0_2)
-        for id_ in state.ids(types.Node):
-            local.edit(state, types.Node, id_, lambda n: setattr(n.capabilities, "cluster_version", CURRENT))
-        local.commit(state, lambda t: VersionMonitor(lambda _: None).plan(t, self.now - 60))
+        """Raise the state from format 1."""
+        local.set_version(self.store.state, UNKNOWN)
+        local.commit(self.store.state, lambda t: raise_to_oldest(t, self.now - 60))
 
 
 @pytest.fixture
@@ -154,15 +151,6 @@ async def test_a_forwarded_call_needs_the_listed_keys_of_caller_and_manager(swar
     assert not swarm.accepts_caller(replace(ROOT, via=HERE, via_credential=forged))
     await list_own_key(swarm.store, HERE, forged)  # as a leader does after losing its key
     assert swarm.accepts_caller(replace(ROOT, via=HERE, via_credential=forged))
-
-
-async def test_no_node_key_is_listed_while_an_older_manager_may_renew_it(swarm: Keys) -> None:
-    local.set_version(swarm.store.state, V0_2)
-    await swarm.report(await swarm.renew(await swarm.report(swarm.signed(W1, WORKER))))
-    by_older_leader = swarm.signed(W1, WORKER)
-    swarm.upgrade()
-    await swarm.report(by_older_leader)
-    assert swarm.accepts(by_older_leader, swarm.signed(W1, WORKER)) == [True, False]
 
 
 async def test_after_a_restore_a_node_may_have_a_newer_key_but_no_older_one(swarm: Keys) -> None:

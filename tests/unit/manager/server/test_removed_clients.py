@@ -22,7 +22,7 @@ from tests.unit.manager_listeners import (
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_2, V0_3
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import Unauthenticated
 from swarmnet.core.identity.clients import remove_client
 from swarmnet.core.schema import new_state
@@ -78,8 +78,8 @@ async def following(
     rechecking.cancel()
 
 
-async def remove(store: Store, version: int) -> None:
-    cluster = types.Cluster(meta=types.Meta(id="cluster"), cluster_version=version)
+async def remove(store: Store) -> None:
+    cluster = types.Cluster(meta=types.Meta(id="cluster"), cluster_version=CURRENT)
     await store.transact(lambda transaction: transaction.put(cluster))
     await store.transact(lambda transaction: remove_client(transaction, types.Client(id=CLIENT)))
 
@@ -89,16 +89,16 @@ async def read_all(call: Any) -> None:
         pass
 
 
-@pytest.mark.parametrize(("through", "version"), [("leader", V0_3), ("follower", V0_2)])
+@pytest.mark.parametrize("through", ["leader", "follower"])
 @pytest.mark.parametrize("slowly", [False, True])
 async def test_stream_ends_immediately_with_unauthenticated(
-    through: str, version: int, slowly: bool, tmp_path: Path
+    through: str, slowly: bool, tmp_path: Path
 ) -> None:
     async with following(tmp_path, through=through, slowly=slowly) as (answers, call, store):
         if slowly:
             for _ in range(2):  # the client never reads the second one
                 await answers.sent.acquire()
-        await remove(store, version)
+        await remove(store)
         await answers.ended.wait()  # though the client reads nothing
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await read_all(call)

@@ -12,10 +12,8 @@ from tests.support.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.features import Feature
 from swarmnet.core.errors import (
     AlreadyExists,
-    FailedPrecondition,
     InvalidArgument,
     NotFound,
     ResourceExhausted,
@@ -45,7 +43,7 @@ class Node:
 
     def __init__(self, root: Path) -> None:
         self.root, self.folder = root, root / "containers"
-        self.version, self.is_online, self.lost_replies = Feature.LEASES.since, True, 0
+        self.is_online, self.lost_replies = True, 0
         self.networks = {"front": "id-1", "back": "id-2"}
         self.refused: list[str] = []
         """The unknown networks that were requested."""
@@ -61,7 +59,7 @@ class Node:
         self.attacher = attacher.Attacher(
             records.Records(self.folder, self.root),
             mounts.Mounts(self.folder),
-            source.Managers(lambda call: call(self), lambda: self.version if self.is_online else None),
+            source.Managers(lambda call: call(self), lambda: self.is_online),
             wake=self.wake.set,
             remove_sandbox=lambda _: asyncio.sleep(0),
         )
@@ -191,14 +189,12 @@ async def test_reboot_keeps_the_address(node: Node) -> None:
     assert node.plugged() == ["10.0.0.2/24"]
 
 
-@pytest.mark.parametrize("cause", ["expiry", "recall", "old managers"])
+@pytest.mark.parametrize("cause", ["expiry", "recall"])
 async def test_retention_ends(node: Node, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
     stopped, running = await node.attach("stopped"), await node.attach("running")
     if cause == "expiry":
         monkeypatch.setattr(leases, "RETAIN_S", 0)
     await node.attacher.detach(stopped.key)
-    if cause == "old managers":
-        node.version = Feature.STORED_ENDPOINTS.since
     for task in node.granted.values() if cause == "recall" else ():
         task.desired_state = types.TASK_STATE_SHUTDOWN
     await node.until(lambda: node.granted.keys() == {running.id})
@@ -257,9 +253,6 @@ async def test_bad_request_costs_no_lease(node: Node) -> None:
     for fields in ({"address": "x"}, {"interface": "lo"}, {"namespace": Namespace("/proc/self/ns/net")}):
         with pytest.raises(InvalidArgument):
             await node.attach(**fields)
-    node.version = Feature.STORED_ENDPOINTS.since
-    with pytest.raises(FailedPrecondition, match="a fixed address needs"):
-        await node.attach(address="10.0.0.99")
     assert not node.requests
 
 

@@ -6,7 +6,6 @@ from unittest.mock import Mock
 import pytest
 
 from swarmnet.api.v1.dispatcher_pb2 import Assignment
-from swarmnet.core.compat.version import V0_6, V0_7
 from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer, PlainTunnel
 from swarmnet.core.network.datapath.layout import layout
 from swarmnet.core.network.keys.epochs import Epochs
@@ -33,14 +32,12 @@ def bound_after(sources, seconds, *heard):
     return sources.bound
 
 
-@pytest.mark.parametrize(
-    ("version", "encrypted", "bound"), [(V0_6, False, False), (V0_6, True, True), (V0_7, False, True)]
-)
-def test_plain_devices_stay_as_they_are_while_a_downgrade_is_possible(version, encrypted, bound):
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_devices_are_bound_in_swarm_mode(encrypted):
     networks = [{"network": {"meta": {"id": "a"}, "index": 1, "encrypted": encrypted}}]
-    assigned, _ = split_assignment(Assignment(cluster_version=version, networks=networks))
+    assigned, _ = split_assignment(Assignment(networks=networks))
     wanted = DesiredNetworks().of(assigned, {}, {"a": ()}, {"a": Mock(virtuals=())})
-    assert layout(Desired("w1", 1, "192.0.2.1", wanted), 1500).networks["sn-a"].bound == bound
+    assert layout(Desired("w1", 1, "192.0.2.1", wanted), 1500).networks["sn-a"].bound
 
 
 def test_network_is_bound_once_each_peer_is_heard_or_has_stayed_silent():

@@ -12,7 +12,6 @@ import pytest
 from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import FakeManagers, create_network, create_service, make_api
-from tests.unit.manager.network.test_stored_endpoints import enable
 from tests.unit.worker.test_worker_agent import Bench
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -55,7 +54,6 @@ class Swarm:
         node = local.node("w1", 1)
         node.capabilities.features.extend(("network-policy", "egress-policy"))
         local.fill(self._state, node)
-        enable(self._state)
         local.set_version(self._state, CURRENT)
         self.api, self._attachments = make_api(store, FakeManagers()), Attachments(store, lambda *_: None)
         self._plans = [each.plan for each in (trusting_orchestrator(), Allocator(), Scheduler())]

@@ -21,6 +21,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.encryption_pb2 import ProbeQuestion
 from swarmnet.api.v1.local_pb2 import LocalInfo
+from swarmnet.core.compat.version import OLDEST
 from swarmnet.core.errors import (
     Cause,
     FailedPrecondition,
@@ -462,6 +463,15 @@ async def test_managers_refusal_takes_precedence_over_connection_errors(
             stream.close(refusal)
 
 
+async def test_assignment_of_a_swarm_below_the_oldest_version_is_not_applied(manager, tmp_path):
+    worker = Worker(tmp_path, manager)
+    async with worker.running(), asyncio.timeout(TIMEOUT_S):
+        (await manager.stream()).assign(assignment(manager, cluster_version=OLDEST - 1))
+        assert await worker.contacts.get() == Refused()
+        (await manager.stream()).assign(assignment(manager, cluster_version=OLDEST))
+        assert await worker.contacts.get() == Connected()
+
+
 @pytest.mark.parametrize(
     ("error", "contact"),
     [
@@ -473,12 +483,6 @@ async def test_managers_refusal_takes_precedence_over_connection_errors(
         (
             FailedPrecondition("any words").with_details(cause=Cause.UNCONFIRMED_WORKER, tasks="t1 t2"),
             Unconfirmed(frozenset({"t1", "t2"})),
-        ),
-        (  # from 0.7.0
-            FailedPrecondition(
-                "this swarm was restored from a backup, and no operator has confirmed this worker yet"
-            ),
-            Unconfirmed(frozenset()),
         ),
     ],
 )

@@ -22,7 +22,7 @@ import structlog
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT
+from swarmnet.core.compat.version import CURRENT, check_swarm_supported
 from swarmnet.core.differences import changed_keys
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.identity.session_proof import proof_message
@@ -302,6 +302,7 @@ class Session:
             self._timeout.reschedule(None if wait_s is None else asyncio.get_running_loop().time() + wait_s)
 
     def _on_assignment(self, manager: dispatcher.ManagerAddress, assignment: dispatcher.Assignment) -> None:
+        check_swarm_supported(assignment.cluster_version)
         if not self._connected:
             log.info("session established", manager=manager.address)
             self._connected, self._answer_timeout_s = manager.address, ANSWER_TIMEOUT_S

@@ -204,7 +204,7 @@ class TakenAddresses:
     def replace(self, before: list[Lease], after: list[Lease]) -> None:
         """Mark the overlay addresses in `after` as taken by one object, and release those in `before`."""
         for network_id, address, ended in after:
-            # A snapshot of 0.2.0 or earlier has no freed addresses, but its ended tasks tell the latest.
+            # A snapshot of state format 1 has no freed addresses, but its ended tasks tell the latest.
             if address and not (ended and before):
                 self._networks[network_id].take(bare(address))
                 if ended:

@@ -161,17 +161,13 @@ def fitting_mtus(network: types.Network, nodes: Iterable[types.Node], *, encrypt
     return {id_: framing.fitting_mtu(mtu) for id_, mtu in narrowest.items() if mtu}
 
 
-def widest_own_mtu(framing: Framing, nodes: Iterable[types.Node], *, in_steps: bool) -> int:
+def widest_own_mtu(framing: Framing, nodes: Iterable[types.Node]) -> int:
     """Return the largest MTU that any of the nodes gives its interfaces unless the managers set one.
 
-    With steps, a worker follows only its own option for ESP in UDP, and not its peers' (`interface_mtus`).
-    Without them, some workers may not know lanes.
+    A worker follows only its own option for ESP in UDP, and not its peers' (`interface_mtus`).
     """
     own = {(each.capabilities.underlay_mtu, each.data_path_udp) for each in nodes}
-    if in_steps:
-        return max(replace(framing, encap=encap).allowed_mtu(mtu) for mtu, encap in own)
-    older = replace(framing, has_lanes=False, encap=False) if framing.has_lanes else framing
-    return max(older.allowed_mtu(mtu) for mtu, _ in own)
+    return max(replace(framing, encap=encap).allowed_mtu(mtu) for mtu, encap in own)
 
 
 def narrow_paths(nodes: Mapping[str, types.Node]) -> Iterator[tuple[str, types.NodeCondition]]:

@@ -1,8 +1,8 @@
 """Key entitlement: which nodes hold the keys of which scope.
 
 Every worker holds the gossip keys, and the keys of each network on which it has an endpoint. A worker that is
-unconfirmed, or that a leader before 0.4.0 fenced, holds none; one that was drained by force holds only the
-gossip keys. A worker that is down remains a holder of the keys that it has, but is sent no new one.
+unconfirmed holds none; one that was drained by force holds only the gossip keys. A worker that is down
+remains a holder of the keys that it has, but is sent no new one.
 """
 
 from collections.abc import Iterable
@@ -25,6 +25,7 @@ class View(Protocol):
 
 def may_gossip(node: types.Node) -> bool:
     """Report whether the node may hold the gossip keys."""
+    # Only old log entries set `fenced`, and they must give the same events as before.
     return node.role == types.ROLE_WORKER and not node.fenced and not node.unconfirmed
 
 

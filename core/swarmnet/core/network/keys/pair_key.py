@@ -1,7 +1,7 @@
 """A worker's X25519 keys (RFC 7748), from which it derives a shared secret with each peer.
 
 The boot key lasts until the host reboots, and protects gossip. ESP uses a key for each network and epoch
-(epoch_pair_keys.py), and the boot key only until the swarm is upgraded.
+(epoch_pair_keys.py), and the boot key only while a node has none in an epoch.
 
 The private key never leaves the worker. The worker sends the public key over its authenticated stream, and
 the managers forward it to the nodes that share a network with it.

@@ -102,9 +102,8 @@ class ImageHandlers(HandlerGroup):
             if answer.images.HasField("pruned"):
                 pruned.node_id, pruned.hostname = node_id, hostname
                 response.nodes.append(pruned)
-            elif answer.error or answer.images.images:  # an older worker lists its images instead
-                why = answer.error or "its worker is older than 0.4.0; use `swarmnet image rm`"
-                response.errors.append(f"cannot prune node {hostname}: {why}")
+            elif answer.error:
+                response.errors.append(f"cannot prune node {hostname}: {answer.error}")
         return response
 
     async def LoadImage(

@@ -20,7 +20,7 @@ _INVALID: Final = b"?"
 
 
 def is_copy(disk: Disk, directory: Path) -> bool:
-    """Report whether the Raft directory is a copy, such as a restored backup. False if 0.1.0 wrote it."""
+    """Report whether the Raft directory is a copy, such as a restored backup. False without an anchor."""
     birth, *_ = _read_anchor(disk, directory)
     return birth not in {"", _UNKNOWN} and birth != disk.birth(directory / _NAME)
 

@@ -131,7 +131,7 @@ def _decode_own(encoded: raft.RaftMessage) -> Message:
             members = list(from_proto(introduction.members).values())
             if any(not each.node_id for each in members):
                 raise ValueError("Raft peer's member list has a member without a node id")
-            end = end_of(introduction.end) if introduction.HasField("end") else None  # 0.1.0 omits this field
+            end = end_of(introduction.end)
             return {"type": INTRODUCTION, "members": members, "end": end, "recalls": introduction.recalls}
         case _:
             raise ValueError("Raft message has no body")

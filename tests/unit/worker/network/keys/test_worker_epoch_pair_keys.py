@@ -11,7 +11,7 @@ from swarmnet.worker.network.interface import AssignedNetwork, NetworkAssignment
 from swarmnet.worker.network.keys.epoch_pair_keys import EpochPairKeys
 
 _NETWORK = AssignedNetwork(types.Network(meta=types.Meta(id="net"), encrypted=True))
-_ASSIGNMENT = NetworkAssignment("node", 1, {"net": _NETWORK}, epoch_pair_keys=True)
+_ASSIGNMENT = NetworkAssignment("node", 1, {"net": _NETWORK})
 
 
 def worker(folder: Path, boot: int) -> EpochPairKeys:
@@ -35,5 +35,5 @@ def test_keys_of_a_network_that_was_left_while_the_worker_was_stopped_are_erased
     unpublished(worker(tmp_path, boot=1))
     (file,) = tmp_path.iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
-    worker(tmp_path, boot=1).assign(NetworkAssignment("node", 1, epoch_pair_keys=True), {}, ())
+    worker(tmp_path, boot=1).assign(NetworkAssignment("node", 1), {}, ())
     assert not file.exists()

@@ -65,9 +65,8 @@ class EpochPairKeys:
 
         `in_use` holds the ids of the networks that already send ESP on this node.
         """
-        enabled = self._boot and assignment.epoch_pair_keys
         encrypted = {id_ for id_, each in assignment.networks.items() if needs_esp(each.network)}
-        networks = encrypted & keys.keys() if enabled else set()
+        networks = encrypted & keys.keys() if self._boot else set()
         self._keep_only(networks)
         self.unpublished = {}
         paired = {id_: self._pair(keys[id_], assignment.node_index, in_use=id_ in in_use) for id_ in networks}

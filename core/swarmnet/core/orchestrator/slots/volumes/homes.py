@@ -210,7 +210,7 @@ class Homes:
             self._move(new, (Home(new.node_id, volumes, id_), *known[:1]))
         if is_ended(new) and needs_room(new.spec) and self._is_last(new):
             self._ended[id_] = new
-        if old is None and is_wanted(new):  # a snapshot of 0.6.0 has no other record of a move
+        if old is None and is_wanted(new):  # a snapshot of format 5 has no other record of a move
             self._mark_left(new.left_behind.node_id, new.left_behind.names, SlotName(new.spec.name, new.slot))
 
     def _is_last(self, task: types.Task) -> bool:
@@ -345,7 +345,7 @@ class Homes:
         self.directories.homes |= {each.service_id: each for each in directories}
         for each in (each for each in saved.homes if each.service_id in self._services):
             task, node = slot_task(self._services[each.service_id], each.slot), self._node(each.node_id)
-            names = (name_on(source, task, node) for source in each.volumes)  # 0.6.0 saved templates
+            names = (name_on(source, task, node) for source in each.volumes)  # format 5 has templates
             home = Home(each.node_id, tuple(names), each.task_id, each.recovered)
             self._set(each.service_id, each.slot, (*self._known(task), home))
         if saved.has_left:

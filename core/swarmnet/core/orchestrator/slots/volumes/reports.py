@@ -70,7 +70,7 @@ class Reports:
 
 
 def _is_telling(record: types.VolumeCopy) -> bool:
-    """Report whether a record says what a volume is. A bound directory of 0.7.0 may be anything."""
+    """Report whether a record says what a volume is. A bound directory in format 6 may be anything."""
     return bool(record.storage) or not record.bound
 
 
