@@ -9,6 +9,7 @@ import stat
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
@@ -576,7 +577,9 @@ async def test_switch_to_esp_is_durable_before_the_kernel_sends_it(host, manager
     switched.networks[0].network.encrypting.phase = types.ROTATION_PHASE_SWITCH
     before = await first_applied(host, manager, switched)
     cut_power()
-    assert await first_applied(host, manager, plain) == before
+    after = await first_applied(host, manager, plain)
+    assert after.epochs.numbers() == before.epochs.numbers()
+    assert replace(after, epochs=before.epochs) == before  # pair keys compare by identity
 
 
 async def test_retirement_is_durable_before_the_kernel_drops_the_key(host, manager, cut_power):
