@@ -14,9 +14,9 @@ from swarmnet.host.aio.cancellation import cancel_and_wait
 from swarmnet.host.daemon.tracing import TRACING
 from swarmnet.manager.cluster import cluster_version, contact, root_rotation
 from swarmnet.manager.cluster.role_manager import RoleManager
-from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.loops.loop import Loop
+from swarmnet.manager.migrations.task_attachments import may_sign
 from swarmnet.manager.network import endpoint_keys, keymanager, mtu
 from swarmnet.manager.network.endpoint_keys import EndpointKeys
 from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler

@@ -9,8 +9,8 @@ from functools import partial
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.legacy_clients import migrate_clients
 from swarmnet.core.compat.version import OLDEST, V0_3
+from swarmnet.core.migrations.client_rows import migrate_clients
 from swarmnet.core.network.keys.rotation import terms_of
 from swarmnet.core.store.calls import ID_KEY_BYTES
 from swarmnet.core.store.state import Transaction

@@ -295,7 +295,7 @@ class ScopeSecrets(_message.Message):
 
     @_builtins.property
     def client(self) -> _types_pb2.Client:
-        """before cluster version 0.3: core/compat/legacy_clients.py"""
+        """before cluster version 0.3: core/migrations/client_rows.py"""
 
     def __init__(
         self,

@@ -11,9 +11,9 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.backup import derive_key, read_header, unseal
-from swarmnet.core.compat.legacy_clients import legacy_rows
 from swarmnet.core.compat.version import CURRENT, cluster_version
 from swarmnet.core.identity.clients import clients, is_client_accepted
+from swarmnet.core.migrations.client_rows import legacy_rows
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes

@@ -27,11 +27,11 @@ from swarmnet.core.network.rules import policy
 from swarmnet.core.orchestrator.task_table import all_tasks, find_task
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
-from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher import attachments
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.manager.dispatcher.statuses import Statuses
+from swarmnet.manager.migrations.task_attachments import may_sign
 from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, EndpointKeys, replace_endpoint_key
 from swarmnet.manager.network.keymanager import rekey_without
 from swarmnet.manager.orchestrator.allocator import Allocator

@@ -16,10 +16,10 @@ from swarmnet.core.network.endpoints import Endpoint, number_of, public_key, sig
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher.assignment import _common
 from swarmnet.manager.loops.loop import AGAIN
 from swarmnet.manager.migrations.oldest import raise_to_oldest
+from swarmnet.manager.migrations.task_attachments import may_sign
 from swarmnet.manager.network import endpoint_keys
 from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, OVERLAP_S, EndpointKeys, replace_endpoint_key
 from swarmnet.manager.orchestrator import allocator, scheduler

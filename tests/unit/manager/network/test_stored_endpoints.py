@@ -16,7 +16,7 @@ from swarmnet.core.network.keys import rotation
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.manager.compat.task_attachments import may_sign
+from swarmnet.manager.migrations.task_attachments import may_sign
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, EndpointKeys, replace_endpoint_key
 from swarmnet.manager.network.endpoints import create_endpoint

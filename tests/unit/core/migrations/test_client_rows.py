@@ -5,10 +5,10 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.legacy_clients import legacy_rows, migrate_clients
 from swarmnet.core.errors import AlreadyExists
 from swarmnet.core.identity.clients import add_client, clients, is_client_accepted, remove_client
 from swarmnet.core.limits import MAX_COMMAND_BYTES
+from swarmnet.core.migrations.client_rows import legacy_rows, migrate_clients
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
