@@ -1,4 +1,4 @@
-"""No product code outside `compat` decides by a message's wording. Use a reason code or an error type."""
+"""No product code outside `compat` and `migrations` decides by a message's wording. Use a reason code."""
 
 import ast
 import re
@@ -78,7 +78,7 @@ def test_only_compat_matches_messages_and_each_reason_code_has_one_writer():
         for path in (package := ROOT / root / "swarmnet").rglob("*.py"):
             name = path.relative_to(package)
             for node in ast.walk(ast.parse(path.read_text())):
-                if matches_text(node) and "compat" not in name.parts:
+                if matches_text(node) and {"compat", "migrations"}.isdisjoint(name.parts):
                     matches.add((str(name), ast.unparse(node)))
                 if writes_reason_code(node):
                     writers.add(str(name))

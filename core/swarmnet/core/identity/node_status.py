@@ -1,7 +1,7 @@
 """The only writer of a node's message and its reason codes, and the readers of those codes."""
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat import wording
+from swarmnet.core.migrations import messages
 
 
 def set_node_message(
@@ -12,17 +12,17 @@ def set_node_message(
     refused: bool = False,
 ) -> None:
     """Replace the node's message and all of its reason codes."""
-    node.message, node.message_crc = message, wording.message_crc(message)
+    node.message, node.message_crc = message, messages.message_crc(message)
     node.absence, node.refused = absence, refused
 
 
 def absence_of(node: types.Node) -> types.Absence.ValueType:
-    return node.absence if wording.has_current_codes(node) else wording.node_absence(node.message)
+    return node.absence if messages.has_current_codes(node) else messages.node_absence(node.message)
 
 
 def is_refused(node: types.Node) -> bool:
     """Report whether the managers refuse the node's connection."""
-    return node.refused if wording.has_current_codes(node) else wording.is_node_refusal(node.message)
+    return node.refused if messages.has_current_codes(node) else messages.is_node_refusal(node.message)
 
 
 def has_left(node: types.Node) -> bool:

@@ -15,8 +15,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.convergence import Convergence
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.compat.wording import message_crc
 from swarmnet.core.errors import InUse
+from swarmnet.core.migrations.messages import message_crc
 from swarmnet.manager.metrics import read_swarm
 
 CREATE = ("service", "create", "-d", "--name=db", "--mount=source=data,target=/data")

@@ -29,8 +29,8 @@ from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Authority, subject_of
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.migrations.unlisted_clients import list_older_client
 from swarmnet.manager.server.bootstrap import CertificateService, Issuer
-from swarmnet.manager.server.key_check import list_older_client
 from swarmnet.manager.server.role_check import OpenStreams, check_recognized
 from swarmnet.manager.server.server import AUTHORITY, CONTROL
 

@@ -227,7 +227,7 @@ def number_of(scope: types.KeyScope, role: types.EpochRole.ValueType) -> int:
 
 def progress(scope: types.KeyScope) -> tuple[int, int]:
     """Return (newest key epoch, phase rank), which orders the steps of a scope's key rotations."""
-    # A leader older than 0.3.0 may go back from RETIRE to SWITCH.
+    # Earlier releases could store SWITCH after RETIRE.
     return _newest(scope), {PREPARE: 0, SWITCH: 1, RETIRE: 1}.get(scope.phase, 2)
 
 
