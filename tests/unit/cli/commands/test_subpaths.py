@@ -7,7 +7,7 @@ from tests.unit.fake_swarm import make_host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.client.old_managers import needed_feature
+from swarmnet.client.gates import needed_feature
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.compat.version import V0_8
 from swarmnet.core.errors import FailedPrecondition

@@ -10,7 +10,7 @@ from swarmnet.cli.commands.migrate.secret_reader import read_secrets
 from swarmnet.cli.commands.service.registry_auth import Logins
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.printing import echo, pluralize
-from swarmnet.client.old_managers import check_supported
+from swarmnet.client.gates import check_supported
 from swarmnet.core.compat.features import Feature
 from swarmnet.core.docker.migration.plan import Item, Ours, Planner, Theirs
 from swarmnet.core.docker.migration.record import as_started, is_stopped
