@@ -6,6 +6,7 @@ import grpc.aio
 import pytest
 from tests.support.ports import silent_address
 from tests.support.timeouts import TIMEOUT_S
+from tests.support.waiting import until
 from tests.unit.manager.daemons import hosts
 from tests.unit.manager.server.test_access import claim_of, metadata_of
 from tests.unit.manager.wired_swarm import call, manager_on, request_for, responses, status_of
@@ -13,13 +14,14 @@ from tests.unit.raft_peer import Peer
 from tests.unit.stand_in_manager import WORKER, StandIn
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
-from swarmnet.core.compat.version import CURRENT, V0_7, check_swarm_supported
+from swarmnet.core.compat.version import CURRENT, UPGRADE_STEP, V0_7, check_swarm_supported
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.host.aio import reachability
 from swarmnet.host.node.enrol import Enrolment
 from swarmnet.manager.identity import CallerRole
 from swarmnet.manager.raft.member import Member, message_of
 from swarmnet.manager.raft.node import RaftNode
+from swarmnet.manager.raft.transport import wire
 from swarmnet.manager.server.tls import nodes_server
 from swarmnet.manager.transitions import init_and_join
 
@@ -125,3 +127,17 @@ async def test_manager_does_not_become_a_member_of_a_swarm_that_is_too_old(tmp_p
             await joiner.join((await leader.tokens()).manager, leader.bootstrap)
         assert joiner.state == "inactive"
         await leader.tokens()  # it still has its quorum
+
+
+@pytest.mark.slow
+async def test_manager_beside_managers_that_are_too_old_says_what_to_do(tmp_path, monkeypatch):
+    async with hosts(tmp_path) as (upgraded, older):
+        await upgraded.init()
+        await older.join((await upgraded.tokens()).manager, upgraded.bootstrap)
+        await upgraded.stop()
+        monkeypatch.setattr(wire, "CURRENT", V0_7)  # what the managers report from now on
+        await upgraded.start()
+        await until(lambda: "too old" in upgraded.daemon.info().error)
+        assert upgraded.daemon.info().error == (
+            f"the managers at {older.address} are too old for this release: {UPGRADE_STEP}"
+        )
