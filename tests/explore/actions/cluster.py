@@ -214,7 +214,7 @@ class Restore(Action):
         require((now := model.services.get(name)) and now.serial == saved.serial)
         require(saved.has_data and saved.replicas == 1 and now.replicas in (0, 1) and not saved.constraint)
         if saved.store:  # it starts wherever it fits, once it has stopped
-            require(now.stateful == saved.stateful and not model.outdated)
+            require(now.stateful == saved.stateful)
             return
         if not now.replicas:
             require(saved.stateful)

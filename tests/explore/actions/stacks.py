@@ -169,7 +169,6 @@ class Rename(Deploy):
         if not prune:
             services.append(model.services[new])
             require(all(each.stateful and each.has_data and each.replicas == 1 for each in services))
-            require(not (model.outdated and services[0].store))
             RemoveService().expect(model, old)
 
     def perform(self, swarm: Swarm, *prune: str) -> dict[str, int]:

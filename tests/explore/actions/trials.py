@@ -43,11 +43,10 @@ class TryPacing(_Trials):
         from tests.explore.invariants import pacing, successors
 
         swarm.settle()
-        prepared = () if swarm.model.outdated else successors.SCRIPTS
-        scripts = *pacing.SCRIPTS, *prepared
+        scripts = *pacing.SCRIPTS, *successors.SCRIPTS
         is_slow = swarm.model.setup.emulated or swarm.model.setup.qemu
         trials.run(swarm, scripts, seed, at_once=2 if is_slow else len(scripts))
-        return {"pacing trials": len(pacing.SCRIPTS), "successor trials": len(prepared)}
+        return {"pacing trials": len(pacing.SCRIPTS), "successor trials": len(successors.SCRIPTS)}
 
 
 class TryNames(_Trials):

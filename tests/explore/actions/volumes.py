@@ -67,7 +67,7 @@ class LoseVolume(Action):
         require((service := model.services.get(name)) and service.volume and service.replicas == 1)
         require(not service.readonly and list(model.users(service.volume)) == [name])
         require(how == "accept" or (how == "return" and service.stateful))
-        require(not model.outdated and not model.changes.faults and not model.drained)
+        require(not model.changes.faults and not model.drained)
         CrashTask().expect(model, name, "0")
 
     def perform(self, swarm: Swarm, name: str, how: str) -> dict[str, int]:
@@ -122,7 +122,7 @@ class Namesake(Action):
 
     def expect(self, model: Model, name: str) -> None:
         require_calm(model)
-        require(model.setup.engine and model.engine is EngineState.UP and not model.outdated)
+        require(model.setup.engine and model.engine is EngineState.UP)
         require((service := model.services.get(name)) and service.is_pinned and service.has_volume_per_slot)
         require(service.stateful_option and service.replicas == 1 and ENGINE_HOST in model.eligible(service))
         require(name not in model.previous and service.restart_limit is None)  # a crash would pause an update

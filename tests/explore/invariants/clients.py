@@ -170,8 +170,6 @@ def run_forwards_signals(trial: Trial) -> Waits:
 
 def logs_end_beside_a_writer(trial: Trial) -> Waits:
     """Without `--follow`, `service logs` prints what the logs had, however fast they grow."""
-    if trial.swarm.model.outdated:
-        return
     name = trial.create("--replicas=2", f"exec /usr/bin/python3 -uISc '{_WRITER}'")
     yield from trial.runs(name, 2)
     yield from trial.until("both tasks' lines", lambda: len(_log_lines(trial, name, "--tail=10")) >= 20)
@@ -184,7 +182,7 @@ def logs_end_beside_a_writer(trial: Trial) -> Waits:
 
 def logs_name_what_rotation_took(trial: Trial) -> Waits:
     """A log beyond its size limit says so, unless the request excludes what is gone."""
-    if trial.swarm.model.outdated:
+    if trial.swarm.model.outdated:  # 0.8.0 gives no notice
         return
     name = trial.create("--log-opt=max-size=10k --log-opt=max-file=2", "seq 5000; exec sleep 1d")
     yield from trial.runs(name, 1)

@@ -68,7 +68,7 @@ def every_form_resolves(evidence: Evidence) -> Iterator[str]:
 def lookups_leave_no_entries(evidence: Evidence) -> Iterator[str]:
     """A task's UDP lookup leaves no conntrack entry in its sandbox, if that uses nftables."""
     model, placement = evidence.round.model, evidence.round.after
-    if model.setup.emulated or model.outdated or not _is_calm(evidence):
+    if model.setup.emulated or not _is_calm(evidence):
         return
     for task in _some(evidence, [each for each in placement.endpoints if each.owner != ATTACHED], 8):
         lookup = Lookup(task, evidence.rng.choice([task.owner, OUTSIDE_NAME]), "", False, ())

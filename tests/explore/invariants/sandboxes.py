@@ -14,8 +14,6 @@ def tasks_are_confined(evidence: Evidence) -> Iterator[str]:
     """A task has no capability of its hardening and no device of its host, and a cgroup for its memory."""
     model, processes = evidence.round.model, server_processes()
     setup = model.setup
-    if setup.previous:  # its tasks keep their sandboxes
-        return
     tasks = (each for each in evidence.round.after.endpoints if each.owner in model.services)
     for task in (each for each in tasks if each.id in processes):
         process = processes[task.id]

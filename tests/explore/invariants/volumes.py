@@ -50,7 +50,7 @@ def stores_are_not_left_behind(evidence: Evidence) -> Iterator[str]:
     """Shared storage and bind mounts are no node's copy, whichever nodes their slots have used."""
     swarm = evidence.swarm
     stores = {each.store for each in swarm.journal.runs() if each.store}
-    if stores and not any(model.outdated for each in evidence.rounds for model in each.models):
+    if stores:
         status = swarm.attempt("status")
         for line in (status.out + status.err).splitlines():
             if "behind" in line and any(volumes.names(line, each) for each in stores):
@@ -60,7 +60,7 @@ def stores_are_not_left_behind(evidence: Evidence) -> Iterator[str]:
 def empty_volumes_are_reported(evidence: Evidence) -> Iterator[str]:
     """An event and `service ps` say that a new single replica has missed another node's copy."""
     round_, changes = evidence.round, evidence.round.model.changes
-    if round_.models[0].outdated or changes.faults or changes.evicted or round_.model.setup.loses_events:
+    if changes.faults or changes.evicted or round_.model.setup.loses_events:
         return
     warned = {one.name for e in evidence.events if e.action == "volume-warning" for one in e.subjects}
     for run, earlier in _new_runs(evidence):
@@ -80,7 +80,7 @@ def copies_are_listed(evidence: Evidence) -> Iterator[str]:
     """`volume ls` has each copy with its writers. It and `status` show those that were left behind."""
     swarm, model = evidence.swarm, evidence.round.model
     runs = [each for each in swarm.journal.runs() if each.volume]
-    if model.outdated or not runs:
+    if not runs:
         return
     removed, left = swarm.journal.removed, copies.left_behind(runs, evidence.rounds)
     kept = [each for each in copies.by_copy(runs) if each not in removed and each.host in model.with_keys()]

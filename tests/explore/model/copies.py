@@ -29,7 +29,8 @@ def required_hosts(round_: Round, run: Run, earlier: Sequence[Run]) -> set[str]:
         return set()
     model, service = states[-1]
     changes = model.changes
-    if states[0][0].outdated or changes.removed or changes.restores or service.has_host_port:
+    is_old = states[0][0].outdated  # for 0.8.0, a single replica is not stateful
+    if is_old or changes.removed or changes.restores or service.has_host_port:
         return set()
     hosts = set.intersection(*(set(one.eligible(spec)) for one, spec in states))
     writes = [e for e in earlier if e.volume == run.volume and e.writes and e.slot.serial != run.slot.serial]
@@ -58,7 +59,7 @@ def required_hosts(round_: Round, run: Run, earlier: Sequence[Run]) -> set[str]:
 def twins(round_: Round, run: Run, earlier: Sequence[Run]) -> list[Run]:
     """Return the other slots' writers beside which a stateful run must not have started."""
     states = list(specs(round_, run))
-    if not (run.writes and states and all(spec.stateful and not model.outdated for model, spec in states)):
+    if not (run.writes and states and all(model.is_stateful(spec) for model, spec in states)):
         return []
     if any((each.slot, each.copy) == (run.slot, run.copy) for each in earlier):
         return []  # slots that already share a copy keep sharing it
@@ -69,7 +70,7 @@ def twins(round_: Round, run: Run, earlier: Sequence[Run]) -> list[Run]:
 def store_twins(round_: Round, run: Run) -> list[Run]:
     """Return the runs of a removed or renamed service beside which a stateful run must not have started."""
     states = list(specs(round_, run))
-    if not (states and all(spec.stateful and not model.outdated for model, spec in states)):
+    if not (states and all(model.is_stateful(spec) for model, spec in states)):
         return []
     given_up = {host for model, _ in states for host in model.changes.removed}
     return [e for e in run.store_sharers if e.slot.serial != run.slot.serial and e.host not in given_up]
@@ -93,7 +94,7 @@ def left_behind(runs: Sequence[Run], rounds: Sequence[Round]) -> dict[Copy, Run]
         later = [e for e in runs if e.started > placed and e.volume == copy.volume and not e.earlier]
         has_moved = any(e.slot == last.slot and e.copy != copy and e.task in checked for e in later)
         since = [model for each in rounds if each.applied > last.started for model in each.models]
-        is_forgotten = any(e.outdated or e.changes.restores or copy.host in e.changes.evicted for e in since)
+        is_forgotten = any(e.changes.restores or copy.host in e.changes.evicted for e in since)
         # A task that was stopped before it could report may have used the copy since.
         users = (each for model in since for each in model.workloads.values())
         is_alone = all(each.slot == last.slot for each in others) and all(

@@ -55,7 +55,7 @@ def most_empty_slots(round_: Round, run: Run) -> float:
     There is a limit if only drains and updates can have stopped a stateful service's tasks since the check.
     """
     name, states = run.slot.service, list(specs(round_, run))
-    if not states or states[0][0] is not round_.models[0] or round_.models[0].outdated:
+    if not states or states[0][0] is not round_.models[0]:
         return inf
     changes, replicas = states[-1][0].changes, states[0][1].replicas
     may_lose_tasks = any(each.daemon != "manager" for each in changes.faults)

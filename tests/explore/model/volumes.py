@@ -66,9 +66,8 @@ def _copies(before: Model, volume: str, model: Model) -> Copies:
             return copies
         return Copies.RETIRED if old.keys() & before.changes.edited else Copies.ANY
     writers = [each for each in users.values() if not each.joins_writer]
-    is_unreported = model.outdated or model.changes.removed
     may_miss_copy = copies and any(
-        e.constraint or is_unreported for name, e in users.items() if _has_new_slots(old.get(name), e)
+        e.constraint or model.changes.removed for name, e in users.items() if _has_new_slots(old.get(name), e)
     )
     is_given_up = users.keys() & model.changes.relocated
     may_move = is_given_up or not writers or not all(map(model.is_stateful, writers))
@@ -76,8 +75,7 @@ def _copies(before: Model, volume: str, model: Model) -> Copies:
         return Copies.ANY
     if copies is not Copies.PER_SLOT and all(e.has_volume_per_slot or e.replicas < 2 for e in writers):
         return Copies.ONE
-    is_forgotten = model.outdated or model.changes.restores
-    return Copies.ANY if is_forgotten else Copies.PER_SLOT
+    return Copies.ANY if model.changes.restores else Copies.PER_SLOT
 
 
 def _has_new_slots(old: Service | None, new: Service) -> bool:
