@@ -1,7 +1,6 @@
 """A rolling upgrade of store-mode hosts under traffic. FROM in the environment selects the old release."""
 
 import os
-import re
 import socket
 import threading
 from collections.abc import Iterable, Iterator, Mapping
@@ -16,7 +15,6 @@ from tests.e2e.store_hosts import HOSTS
 from tests.e2e.store_releases import MixedHosts, running
 from tests.faults.hitless.measure import Streams
 from tests.faults.hitless.streams import Plan
-from tests.released_state.record_store import has_pair_keys
 from tests.support.timeouts import TIMEOUT_S
 from tests.support.waiting import eventually
 
@@ -152,26 +150,22 @@ class Cluster:
         self.streams.note(f"the rotation that {host} asked for")
         before = self.sa_keys()
         self.hosts.ok(host, "key", "rotate")
-        self.wait_until_replaced(before)
-
-    def wait_until_replaced(self, keys: set[bytes]) -> None:
-        eventually(lambda: keys.isdisjoint(self.sa_keys()), "the old SAs are gone", every_s=1)
+        eventually(lambda: before.isdisjoint(self.sa_keys()), "the old SAs are gone", every_s=1)
 
     def sa_keys(self) -> set[bytes]:
         return set().union(*map(self.hosts.sa_keys, HOSTS))
 
-    def check(self, *, is_switched: bool) -> None:
-        """Check the store's switches, and what the key file and a copy of the store reveal."""
+    def check(self) -> None:
+        """Check that records are authenticated, and that the key file and the store reveal no SA's key."""
         installed, copy = self.sa_keys(), self.hosts.copy_of_store()
         records = [parse(key, value) for key, value in copy.items()]
         (sealed,) = (each for each in records if isinstance(each, shared.SharedKeys))
-        assert bool(shared.SharedNetworks.FromString(copy[NETWORKS]).authentication) is is_switched
-        derivation = types.KEY_DERIVATION_PAIRS if is_switched else types.KEY_DERIVATION_EPOCH
-        assert {each.derivation for each in read_scope(sealed).epochs} == {derivation}
+        assert shared.SharedNetworks.FromString(copy[NETWORKS]).authentication
+        assert {each.derivation for each in read_scope(sealed).epochs} == {types.KEY_DERIVATION_PAIRS}
         hosts = [each for each in records if isinstance(each, shared.SharedHost)]
         derived = set(_derivable_keys((self.hosts.folder / "keys").read_bytes(), sealed, hosts))
         assert len(installed) >= len(HOSTS) * (len(HOSTS) - 1)
-        assert installed & derived == (set() if is_switched else installed)
+        assert installed.isdisjoint(derived)
 
     def _namespace(self, name: str) -> str:
         return f"{self.hosts.lab.root()}/proc/{self.hosts.started[name][1]}/ns/net"
@@ -192,30 +186,20 @@ def _derivable_keys(
             yield esp_key(epoch, a.id, b.id, pair_secret, fallback=fallback).reveal()
 
 
-def _old_release_has_pair_keys(hosts: MixedHosts) -> bool:
-    """Ask the old release for its number, because FROM may name a commit."""
-    number = re.search(r"\d+\.\d+\.\d+", hosts.ok("h1", "--version"))
-    assert number is not None
-    return has_pair_keys(number[0])
-
-
-def test_hosts_upgrade_without_loss_and_use_pair_keys_once_all_can(tmp_path: Path) -> None:
+def test_hosts_upgrade_without_loss_and_keep_their_pair_keys(tmp_path: Path) -> None:
     with running(tmp_path, RELEASE) as hosts:
-        cluster, was_switched = Cluster(hosts), _old_release_has_pair_keys(hosts)
+        cluster = Cluster(hosts)
         with cluster.without_loss("upgrade", *HOSTS) as lookups:
-            cluster.check(is_switched=was_switched)
+            cluster.check()
             for upgraded, asking in (("h1", "h3"), ("h2", "h2")):  # each release's CLI asks for a rotation
                 cluster.upgrade(upgraded, lookups)
                 cluster.add_process(upgraded, f"new-after-{upgraded}")
                 cluster.add_process("h3", f"old-after-{upgraded}")
                 cluster.rotate(asking)
-                cluster.check(is_switched=was_switched)
+                cluster.check()
 
-            earlier_keys = cluster.sa_keys()
             cluster.upgrade("h3", lookups)
-            if not was_switched:
-                cluster.wait_until_replaced(earlier_keys)
-            cluster.check(is_switched=True)
+            cluster.check()
 
             cluster.rotate("h3")
             cluster.streams.note("the restart of h2")
@@ -232,4 +216,4 @@ def test_hosts_upgrade_without_loss_and_use_pair_keys_once_all_can(tmp_path: Pat
             assert before.isdisjoint(hosts.sa_keys("h3")), "its sequence numbers start again"
             cluster.rotate("h1")
             cluster.add_process("h3", "after-rotation")
-            cluster.check(is_switched=True)
+            cluster.check()

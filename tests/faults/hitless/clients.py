@@ -15,77 +15,59 @@ from tests.explore.driver.prober import Probe, Prober
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.traffic import Connection, Traffic
 from tests.explore.model.routes import Flow, Route, all_routes
-from tests.explore.model.state import OUTSIDE_ADDRESS, SWARM_PORT, Model, Setup
+from tests.explore.model.state import OUTSIDE_ADDRESS, Model, Setup
 from tests.faults.hitless.swarm import ExperimentError, eventually
 
-from swarmnet.core.compat.version import V0_3, V0_4
 from swarmnet.lab import Lab
 
 _CONNECTIONS: Final = 60
 _REPLY_S: Final = 20.0
 _SILENCE_S: Final = 2.0
 _READY_S: Final = 120.0
-_DEFAULTS: Final = (",client-address=default", ",from=any", ",host-ip=any")
-"""The fields that plans spell out, and that early releases lack."""
 
 
-def _plan(version: int, setup: Setup) -> Iterator[str]:
-    """Yield the lines that create what a swarm of this cluster version has."""
+def _plan(setup: Setup) -> Iterator[str]:
     port = "--publish=published={},protocol={},target=80,mode={},client-address={},from={},host-ip=any".format
-    has_policy, has_sources = version >= V0_3, version >= V0_4
     server = [
         port(8080, "tcp", "ingress", "default", "any"),
-        port(8080, "udp", "ingress", "default", OUTSIDE_ADDRESS if has_sources else "any"),
-        *[port(8082, "tcp", "ingress", "keep", "any")] * has_policy,
-        *["--allow-from=sb:80 --allow-from=sb:81/udp"] * has_policy,
+        port(8080, "udp", "ingress", "default", OUTSIDE_ADDRESS),
+        port(8082, "tcp", "ingress", "keep", "any"),
+        "--allow-from=sb:80 --allow-from=sb:81/udp",
     ]
     client = [port(8081, "tcp", "host", "default", "any")]
-    if has_sources and not setup.emulated:
+    if not setup.emulated:
         client.append(f"--egress-policy=enforce --allow-to={OUTSIDE_ADDRESS}:80")
-    yield "network create front --opt=encrypted" + " --opt=policy=enforce" * has_policy
+    yield "network create front --opt=encrypted --opt=policy=enforce"
     yield f"service create sa --network=name=front --replicas=2 {' '.join(server)}"
     yield f"service create sb --network=name=front --mode=global {' '.join(client)}"
 
 
 class Clients:
-    def __init__(self, lab: Lab, version: int, heartbeat_s: int) -> None:
+    def __init__(self, lab: Lab, heartbeat_s: int) -> None:
         """Create the services, and wait until all their routes behave as the explorer's model says."""
         emulated = "User Mode Linux" in Path("/proc/cpuinfo").read_text()
         setup = Setup(managers=3, esp=True, emulated=emulated, heartbeat_s=heartbeat_s)
         self._swarm = swarm = Swarm(lab, Model(setup))
-        self._version, self._prober = version, Prober()
+        self._prober = Prober()
         outside.start(lab, swarm.server, setup.workers)
-        for line in _plan(version, setup):
+        for line in _plan(setup):
             self._create(line)
         self._placement = swarm.locate()
         self._routes = [each for each in all_routes(swarm.model, self._placement) if each.flow is Flow.NEW]
         self._await_routes()
 
     def _create(self, line: str) -> None:
-        """Perform a line without the explorer's journal, whose templates 0.1.0 lacks."""
+        """Perform a line without the explorer's journal."""
         self._swarm.model = plans.after(self._swarm.model, line)
-        for each in _DEFAULTS:
-            line = line.replace(each, "")
         kind, verb, name, *options = line.split()
         rest = ["--quiet", f"--name={name}", "host", *self._swarm.server] if kind == "service" else [name]
         self._swarm.command(kind, verb, *options, *rest)
 
-    def _is_supported(self, route: Route) -> bool:
-        """Report whether the old release handles the route as the model says. The new one must handle all.
-
-        0.1.0 lets tasks reach the swarm's ports, and with IPVS, TCP to their own virtual IP can fail. Every
-        30 s, it also deletes and restores the iptables rule by which tasks reach their own host's ports.
-        """
-        is_own = route.network and route.service == route.source.owner and route.protocol == "tcp"
-        is_hairpin = route.via == route.source.host
-        return self._version >= 2 or not (is_own or is_hairpin or route.port == SWARM_PORT)
-
     def _await_routes(self) -> None:
-        routes = list(filter(self._is_supported, self._routes))
         wrong: list[Probe] = []
 
         def are_right() -> bool:
-            wrong[:] = self._wrong(self._prober.exchange(Probe(each, _SILENCE_S) for each in routes))
+            wrong[:] = self._wrong(self._prober.exchange(Probe(each, _SILENCE_S) for each in self._routes))
             return not wrong
 
         try:
@@ -95,9 +77,7 @@ class Clients:
 
     def start(self) -> None:
         """Open connections, half of which stay idle, and start the traffic."""
-        chosen = random.sample(
-            [e for e in self._routes if self._passes(e) and self._is_supported(e)], _CONNECTIONS
-        )
+        chosen = random.sample(list(filter(self._passes, self._routes)), _CONNECTIONS)
         self._connections = []
         for number, probe in enumerate(
             self._prober.exchange(Probe(e, _REPLY_S, keep_open=True) for e in chosen)
@@ -111,7 +91,6 @@ class Clients:
     def finish(self) -> tuple[int, list[str]]:
         """Stop, and try each route and open connection once more. Return the probes' number and mistakes."""
         probes = [each for each in self._traffic.finish() if isinstance(each.target, Route)]
-        probes = [each for each in probes if self._is_supported(each.target)]
         probes += self._prober.exchange(each.probe(_REPLY_S) for each in self._connections)
         probes += self._prober.exchange(
             Probe(e, _REPLY_S if self._passes(e) else _SILENCE_S) for e in self._routes

@@ -26,7 +26,7 @@ from tests.faults.hitless.workload import NETWORKS, Workload
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab.instance import HOSTS
-from swarmnet.core.compat.version import CURRENT, V0_3, V0_6
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.host.daemon.directories import RELEASE_FILE
 from swarmnet.lab import Host, Lab
 
@@ -55,7 +55,6 @@ class Upgrade:
         self._workload = Workload(self._swarm)
         self._managers, self._workers = lab.of_kind("manager"), lab.of_kind("worker")
         self._replaced_s: list[float] = []
-        self._containers: AttachedContainers | None = None
         self.ok = True
 
     def figure(self, case: str, unit: str, values: Sequence[float], target: float | None = None) -> None:
@@ -67,17 +66,16 @@ class Upgrade:
         """Upgrade all nodes and print the figures. Raise ExperimentError if the run cannot continue."""
         self._swarm.update(retire_grace=_GRACE_S, heartbeat_period=_HEARTBEAT_S)
         self._workload.build()
-        if self._version() >= V0_3:
-            self._containers = AttachedContainers(self._lab, self._swarm, self._old_bin)
-        images = StoredImages(self._lab, self._folder) if self._version() >= V0_3 else None
-        clients = Clients(self._lab, self._version(), _HEARTBEAT_S)
-        volumes = Volumes(self._lab) if self._version() >= V0_6 else None
+        containers = AttachedContainers(self._lab, self._swarm, self._old_bin)
+        images = StoredImages(self._lab, self._folder)
+        clients = Clients(self._lab, _HEARTBEAT_S)
+        volumes = Volumes(self._lab)
         streams = Streams(self._lab, self._folder, self._workload.plan())
         try:
             streams.start(_RATE_PER_S, _TIMEOUT_S)
             clients.start()
             with streams.interval("upgrade") as interval:
-                self._replace_all(streams, interval)
+                self._replace_all(streams, interval, containers)
         finally:
             streams.stop()
         probes, mistakes = clients.finish()
@@ -98,15 +96,12 @@ class Upgrade:
             [len(self._workload.changed_networks())],
             0,
         )
-        if self._containers is not None:
-            self.figure("attached containers with new links", "containers", [self._containers.rebuilt()], 0)
-            self._containers.add_and_delete()
-        if images is not None:
-            self.figure("stored images lost", "images", [images.lost_images()], 0)
-            self.figure("tasks of stored images replaced", "tasks", [images.replaced_tasks()], 0)
-            images.prune_and_restart()
-        if volumes is not None:
-            self._check_volumes(volumes)
+        self.figure("attached containers with new links", "containers", [containers.rebuilt()], 0)
+        containers.add_and_delete()
+        self.figure("stored images lost", "images", [images.lost_images()], 0)
+        self.figure("tasks of stored images replaced", "tasks", [images.replaced_tasks()], 0)
+        images.prune_and_restart()
+        self._check_volumes(volumes)
         self._start_old_manager(self._managers[-1])
         self._start_old_worker(self._workers[-1])
 
@@ -116,7 +111,7 @@ class Upgrade:
         self.figure("slots off their volume with new tasks", "slots", [volumes.moved_by_new_tasks()], 0)
         self.figure("slots off their volume in new services", "slots", [volumes.moved_by_new_services()], 0)
 
-    def _replace_all(self, streams: Streams, interval: Interval) -> None:
+    def _replace_all(self, streams: Streams, interval: Interval, containers: AttachedContainers) -> None:
         """Upgrade each node, managers first, and rotate all keys after each one."""
         rotations = Rotations(self._swarm, self._workload.scope_ids(), streams.note)
         for host in (*self._managers, *self._workers):
@@ -131,8 +126,7 @@ class Upgrade:
             if host is self._workers[-1]:
                 eventually(lambda: self._version() == CURRENT, "the cluster version rises", _TIMEOUT_S)
             interval.rotations += rotations.run(len(NETWORKS))
-            if self._containers is not None:
-                self._containers.check()
+            containers.check()
             print(f"{host.name}: replaced, and all keys rotated", file=sys.stderr, flush=True)
 
     def _version(self) -> int:
