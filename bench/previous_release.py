@@ -5,7 +5,6 @@ import os
 import re
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 from typing import Final
 
@@ -34,13 +33,7 @@ def is_compiled(environment: Path = Path(sys.prefix)) -> bool:
     return any(environment.glob("lib/*/site-packages/swarmnet_*__mypyc*.so"))
 
 
-def _python_for(sources: Path) -> str:
-    """Return the interpreter for a release: the system's up to 0.7.0, and this environment's from 0.8.0."""
-    required = tomllib.loads((sources / "pyproject.toml").read_text())["project"]["requires-python"]
-    return "/usr/bin/python3" if required == ">=3.11" else sys.executable
-
-
-def install_release(release: str, *, compiled: bool = False) -> Path:
+def install_release(release: str, *, compiled: bool = False, python: str = sys.executable) -> Path:
     """Install a release or commit if necessary, and return its `swarmnet` executable.
 
     The installation takes half a minute, or several minutes if it is `compiled` with mypyc as in production.
@@ -61,7 +54,7 @@ def install_release(release: str, *, compiled: bool = False) -> Path:
         uv = str(Path(sys.executable).with_name("uv"))
         variables = os.environ | {"HATCH_BUILD_NO_HOOKS": "0" if compiled else "1"}
         options = [*_SYNC.split(), *(_AS_WHEEL if compiled else "--no-dev").split()]
-        subprocess.run([uv, *options, "--python", _python_for(folder)], cwd=folder, env=variables, check=True)
+        subprocess.run([uv, *options, "--python", python], cwd=folder, env=variables, check=True)
         if not is_installed():
             sys.exit(
                 f"release {release} was installed without its compiled modules; `make setup` installs gcc"

@@ -235,6 +235,7 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
         [Part("default-safety", "applications", "-kernel", options="-s")],
     ],
     "test-migration": [[Part("migration", "migration", "kernel", options="-s", lab_kernel="qemu")]],
+    "test-released-state": [[Part("released-state", "released_state", "kernel")]],
     "test-engine": [[Part("engine", "engine parity", "-kernel")]],
     "test-compose": [[Part("compose", "compose", options="-s")]],
     "test-docker-tools": [

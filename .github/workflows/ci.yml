@@ -62,14 +62,7 @@ jobs:
           - {targets: hitless, new-seed: true}
           - {targets: demo test, run-as: container, without: user-mode-linux}
           - {targets: attack upgrade, from: 0.8.0, kernel: qemu}
-          - {targets: upgrade, from: 0.1.0}
-          - {targets: upgrade, from: 0.2.0}
-          - {targets: upgrade, from: 0.3.0}
-          - {targets: upgrade, from: 0.4.0}
-          - {targets: upgrade, from: 0.5.0}
-          - {targets: upgrade, from: 0.6.0}
-          - {targets: upgrade, from: 0.7.0}
-          - {targets: upgrade, from: 0.8.0}
+          - {targets: upgrade test-released-state, from: 0.8.0}
     uses: ./.github/workflows/debian.yml
     with:
       targets: ${{ matrix.targets }}

@@ -44,7 +44,7 @@ class Monitor:
 
     def __init__(self, lab: Lab, hosts: tuple[Host, ...]) -> None:
         self._sockets = {
-            in_namespace(lab.network_namespace(host), _open_listener): host.name for host in hosts
+            in_namespace(lab.network_namespace(host), open_listener): host.name for host in hosts
         }
         self._known: dict[str, set[_Id]] = {host.name: set() for host in hosts}
         self._of_host: dict[tuple[str, int], Counter[int]] = defaultdict(Counter)
@@ -84,7 +84,7 @@ class Monitor:
                 raise
             self.missed += 1
             return
-        for kind, body in _messages(data):
+        for kind, body in messages(data):
             self.changes += 1
             if kind in _NEW:
                 self._add(host, _id_at(body, _ID_OF_NEW))
@@ -116,14 +116,14 @@ class Monitor:
                 del counter[epoch]
 
 
-def _open_listener() -> socket.socket:
+def open_listener() -> socket.socket:
     sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, NETLINK_XFRM)
     sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
     sock.bind((0, _GROUP_SA))
     return sock
 
 
-def _messages(data: bytes) -> Iterator[tuple[int, bytes]]:
+def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
     at = 0
     while at + _HEADER.size <= len(data):
         length, kind, *_ = _HEADER.unpack_from(data, at)

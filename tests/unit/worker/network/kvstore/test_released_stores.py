@@ -4,8 +4,8 @@ from itertools import permutations
 
 import pytest
 from tests.kv.host import new_public_key
-from tests.released_state.record import FOLDER as SWARMS
 from tests.released_state.record_store import HOSTS, Recording, has_pair_keys, has_ranges_and_ipv6
+from tests.released_state.releases import RELEASES
 
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
@@ -17,8 +17,6 @@ from swarmnet.core.network.kvstore.sealing import parse_keys, read_scope
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.kvstore.registration import Registration
 from swarmnet.worker.network.kvstore.stores.store import ABSENT
-
-RELEASES = sorted(each.name.removesuffix(".tar.xz") for each in SWARMS.glob("*.tar.xz"))
 
 
 @pytest.fixture
