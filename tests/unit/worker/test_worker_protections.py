@@ -16,7 +16,6 @@ from tests.unit.worker.test_worker_local import QuietKernel, host, info, manager
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.doctor import abilities as doctor
-from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.identity.session_proof import is_renewal_signed_by, is_signed_by
 from swarmnet.host.node.identity_files import IdentityFiles, Plain
@@ -130,11 +129,6 @@ async def test_doctor_calls_missing_esp_a_problem_only_while_the_swarm_may_need_
         await poll(partial(is_shown_as, "hint"))
 
 
-async def test_higher_cluster_version_has_the_key_listed(session, manager):
-    session.assign(assignment(manager, cluster_version=CURRENT))
-    await until(lambda: len(manager.reports) > 1)
-
-
 async def test_request_for_a_managers_certificate_is_signed(session, host, manager):
     async with ManagerDaemon().up(host.config.manager_socket):
         session.assign(assignment(manager, become_manager=True))
@@ -170,10 +164,13 @@ async def test_restarted_worker_maintains_its_networks_without_a_manager(host, m
     async with host.up() as stub:
         (await joined(stub, manager)).assign(with_network(manager))
         await until(lambda: host.kernel.desired and host.kernel.desired[-1].networks)
-    before = host.kernel.desired[-1].networks
+    (before,) = host.kernel.desired[-1].networks
     async with host.up():
         await until(lambda: host.kernel.desired)
-    assert host.kernel.desired[0].networks == before
+    (after,) = host.kernel.desired[0].networks
+    assert replace(after, epochs=before.epochs) == before  # pair keys compare by identity
+    keys = [[(e.secret, e.role, e.own_pair_key.public) for e in each.epochs.live] for each in (after, before)]
+    assert keys[0] == keys[1]
 
 
 async def test_failed_protection_ends_the_worker(host, manager, spies):

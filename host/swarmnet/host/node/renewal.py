@@ -80,7 +80,6 @@ class Renewal:
         self._temporary_until: datetime | None = None
         self._reissue_error: SwarmnetError | None = None
         self._save_failed = False
-        self._cluster_version: int | None = None
         self._wake, self._has_tried = asyncio.Event(), asyncio.Event()
         self._lock = asyncio.Lock()
 
@@ -131,12 +130,6 @@ class Renewal:
         """Wake the renewal loop if the swarm's root CAs, `roots_pem`, differ from those this node trusts."""
         if roots_pem and roots_pem != self.identity.root_pem:
             self.wake()
-
-    def observe_cluster_version(self, cluster_version: int) -> None:
-        """Report this node's certificate when the cluster version rises, to have its key allowlisted."""
-        if self._cluster_version is not None and cluster_version > self._cluster_version:
-            self.wake()
-        self._cluster_version = cluster_version
 
     def wake(self) -> None:
         """Wake the renewal loop, so that it contacts the managers soon."""

@@ -47,11 +47,10 @@ async def test_driver_retries_its_socket_and_answers_without_the_engine(
 @pytest.mark.parametrize(
     ("policy", "error", "restarted"),
     [
-        ("always", "the swarm network is not ready: no manager", True),
         ("always", "any words [swarmnet:retry]", True),
         ("unless-stopped", "dial unix /run/docker/plugins/swarmnet.sock: connect: no such file", True),
         ("on-failure", 'legacy plugin: plugin "swarmnet" not found', True),
-        ("no", "the swarm network is not ready: no manager", False),
+        ("no", "any words [swarmnet:retry]", False),
         ("always", "", False),
         ("always", "port is already allocated", False),
     ],
