@@ -124,7 +124,7 @@ class Node:
         while await self.wake.wait():
             self.wake.clear()
             if self.is_online:
-                message = dispatcher.Assignment(cluster_version=self.version, ended_tasks=self.suspended)
+                message = dispatcher.Assignment(ended_tasks=self.suspended)
                 for id_ in self.granted.keys() - self.suspended:
                     message.tasks.add(task=self.granted[id_], kind=dispatcher.TASK_KIND_LEASE)
                 self.attacher.assign(split_attachments(message).leases)
