@@ -162,6 +162,32 @@ _NIGHTLY_PLANS: Final = " ".join(  # the plan `disks`, kernel/test_datapath_bala
 _WITHOUT_SLOW_CHECKS: Final = without(f"{_NIGHTLY_FAULTS} {_NIGHTLY_SIM}")
 _BENCH: Final = (Part("bench", _SMOKES, "-kernel"), Part("bench-esp", _SMOKES, "kernel"))
 _BY_FILE: Final = "--dist loadfile --no-loadscope-reorder"
+_WITHOUT_LABS: Final = [
+    Part("costly", _COSTLY_UNITS, _PLAIN_UNITS, labs=0, niceness=4, options=_PATIENT),
+    Part("extended", f"explore unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
+    Part(
+        "fuzz", f"bench faults/chaos fuzz faults/soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}", labs=0, niceness=4
+    ),
+]
+_LABS: Final = [
+    [
+        Part(
+            "kernel",
+            f"attack {_E2E} kernel faults/kills -{_ROTATION} -{_STOCK} {without(_NIGHTLY_ESP)}",
+            "kernel -tools",
+        ),
+        Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=3, options=_BY_FILE),
+        Part("datapath", f"attack faults/hitless kernel faults/kills {without(_NIGHTLY_E2E)}", "-kernel"),
+        Part("programs", f"engine kv parity tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
+        Part("root", "unit", "root -extended", options=_PATIENT),
+    ],
+    # A lab that is short of CPU time drops packets. Each of these two kernels uses one core.
+    [
+        Part("hitless", "faults/hitless", "kernel"),
+        Part("qemu", f"{_STOCK} -{_LOCKDOWN}", "kernel", lab_kernel="qemu"),
+    ],
+    [Part("explore", f"explore {without(_NIGHTLY_PLANS)}", "explore", labs=4, options="--maxschedchunk=1")],
+]
 
 TARGETS: Final[dict[str, list[list[Part]]]] = {
     "test-quick": [[replace(each, markers="-root -slow -extended -explore") for each in _UNITS]],
@@ -180,31 +206,9 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             ),
         ]
     ],
-    "test-extended": [
-        [
-            Part(
-                "kernel",
-                f"attack {_E2E} kernel faults/kills -{_ROTATION} -{_STOCK} {without(_NIGHTLY_ESP)}",
-                "kernel -tools",
-            ),
-            Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=2, options=_BY_FILE),
-            Part("datapath", f"attack faults/hitless kernel faults/kills {without(_NIGHTLY_E2E)}", "-kernel"),
-            Part("qemu", f"{_STOCK} -{_LOCKDOWN}", "kernel", lab_kernel="qemu"),
-            Part("programs", f"engine kv parity tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
-            Part("root", "unit", "root -extended", options=_PATIENT),
-            Part("costly", _COSTLY_UNITS, _PLAIN_UNITS, labs=0, niceness=4, options=_PATIENT),
-            Part("extended", f"explore unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
-            Part(
-                "fuzz",
-                f"bench faults/chaos fuzz faults/soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}",
-                labs=0,
-                niceness=4,
-            ),
-        ],
-        # These two run alone: a lab that is short of CPU time drops packets.
-        [Part("hitless", "faults/hitless", "kernel")],
-        [Part("explore", f"explore {without(_NIGHTLY_PLANS)}", "explore", labs=2)],
-    ],
+    "test-extended": [[*_LABS[0], *_WITHOUT_LABS], *_LABS[1:]],
+    "test-extended-labs": _LABS,
+    "test-extended-units": [_WITHOUT_LABS],
     "test-nightly": [
         [
             Part("nightly-esp", _NIGHTLY_ESP, "kernel"),

@@ -100,7 +100,9 @@ COUNTED = {
     ],
     "loss": ["lossy links named", "conditions judged"],
 }
-"""What each plan must have judged. pytest-xdist deals them in pairs, so a short one follows a long one."""
+"""What each plan must have judged."""
+FIRST = ["hosts", "engine", "deploys", "disks", "encryption", "maintenance", "data", "restarts"]
+"""pytest-xdist deals these to four workers in pairs, so a short plan follows a long one."""
 BUSY = ["busy namespaces", *(f"busy {each} answered" for each in ("connections", "lookups", "UDP flows"))]
 
 
@@ -110,7 +112,7 @@ def patient(setup):
     return replace(setup, emulated=local.emulated, qemu=local.qemu, heartbeat_s=20)
 
 
-@pytest.mark.parametrize("name", [*COUNTED, *sorted(PLANS.keys() - COUNTED.keys())])
+@pytest.mark.parametrize("name", dict.fromkeys([*FIRST, *COUNTED, *sorted(PLANS)]))
 def test_actions_and_faults_break_no_invariant(tmp_path, name):
     plan = plans.Plan.parse(PLANS[name].read_text())
     outcome = play(replace(plan, setup=patient(plan.setup)), tmp_path)

@@ -14,8 +14,8 @@ import pytest
 from tests.support.cpu_time import CpuTime, ProcessTable
 from tests.support.parts import TESTS, Part
 
-LABS_PER_CORE: Final = 2
-"""A lab often waits for timers, so one leaves a core idle. Too many make their daemons miss deadlines."""
+LABS_PER_CORE: Final = 3
+"""A lab mostly waits, and uses a third of a core. Too many make their daemons miss deadlines."""
 _POLL_S: Final = 0.5
 
 
