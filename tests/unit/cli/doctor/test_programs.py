@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from tests.support.timeouts import SCALE
 
 from swarmnet.cli.doctor import host_checks, programs
 from swarmnet.cli.lab.demo import commands
@@ -76,6 +77,8 @@ def test_demo_shows_the_output_of_a_timed_out_command(
         )
 
     stage = Stage(cast("Any", SimpleNamespace(run=run)), Screen(1))
-    with pytest.raises(CheckFailed, match="`swarmnet service create` on m1 did not end within 300 s"):
+    with pytest.raises(
+        CheckFailed, match=f"`swarmnet service create` on m1 did not end within {SCALE * 300} s"
+    ):
         stage.show("swarmnet service create")
     assert "no firewall took the rules" in capsys.readouterr().out
