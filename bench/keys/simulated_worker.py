@@ -12,6 +12,7 @@ from typing import Final
 import grpc.aio
 import structlog
 from tests.support.permissive import ignore, keep_error
+from tests.support.tunnel_totals import sums_of
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import encryption_pb2 as encryption
@@ -20,7 +21,6 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.abilities import Ability
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
-from swarmnet.core.network.paths.tunnel_totals import sums_of
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.aio.grpc_loop import GrpcLoop

@@ -6,6 +6,7 @@ from itertools import count
 from typing import Any, Final
 
 from google.protobuf.message import Message
+from tests.support.tunnel_totals import sums_of
 from tests.unit import local_raft
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -159,6 +160,7 @@ def _encryption() -> control.GetEncryptionResponse:
     network = encryption.NetworkEncryption(
         network_id=NET_B, name="my-multi-host-network", sending=3, guarded=True, tunnels=[tunnel]
     )
+    network.sums.CopyFrom(sums_of(network.tunnels))
     answered = encryption.NodeEncryption(
         node_id=W1,
         hostname="w1",

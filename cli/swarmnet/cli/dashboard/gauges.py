@@ -7,7 +7,6 @@ from typing import Final, TypeAlias, TypedDict
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.encryption import dropped_plaintext
 from swarmnet.cli.dashboard.snapshot import Snapshot
-from swarmnet.core.network.paths.tunnel_totals import sums_in
 
 MAX_SAMPLES: Final = 150
 """Number of samples kept. This covers ten minutes if the nodes respond promptly."""
@@ -68,7 +67,7 @@ def read(snapshot: Snapshot, refused_calls: int) -> Mapping[str, Counts]:
     SAs are deleted with their counters at a key rotation, so drops after the last sample are missed.
     """
     nodes = [] if snapshot.encryption is None else [n for n in snapshot.encryption.nodes if not n.error]
-    sums = {node.node_id: {each.network_id: sums_in(each) for each in node.networks} for node in nodes}
+    sums = {node.node_id: {each.network_id: each.sums for each in node.networks} for node in nodes}
     return {
         "Plaintext, dropped": {node.node_id: {"": dropped_plaintext(node)} for node in nodes},
         "Replayed, dropped": {

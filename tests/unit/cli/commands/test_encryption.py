@@ -1,6 +1,7 @@
 """Tests of `swarmnet encryption status` and `verify`."""
 
 import pytest
+from tests.support.tunnel_totals import sums_of
 from tests.unit.fake_swarm import Host
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -36,7 +37,7 @@ def answer() -> control.GetEncryptionResponse:
         encryption.Tunnel(peer_node_id=IDS["w2"], peer_hostname="w2", epoch=4, role=types.EPOCH_ROLE_NEXT),
     ]
     network = encryption.NetworkEncryption(
-        network_id="n" * 25, name="net", sending=3, guarded=True, tunnels=tunnels
+        network_id="n" * 25, name="net", sending=3, guarded=True, tunnels=tunnels, sums=sums_of(tunnels)
     )
     node = encryption.NodeEncryption(
         node_id=IDS["w1"],
@@ -53,7 +54,7 @@ def test_status_summarizes_per_node_on_a_terminal_with_many_tunnels(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake = manager(host)
-    network = encryption.NetworkEncryption(tunnels=[encryption.Tunnel()] * 10_001)
+    network = encryption.NetworkEncryption(tunnels=[encryption.Tunnel()] * 10_001, sums={"tunnels": 10_001})
     node = encryption.NodeEncryption(hostname="w1", networks=[network])
     fake.answers["GetEncryption"] = [control.GetEncryptionResponse(nodes=[node])]
     assert host.swarmnet("encryption", "status").out.count("\n") == 10_003

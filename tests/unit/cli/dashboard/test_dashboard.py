@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import pytest
 from tests.support.timeouts import TIMEOUT_S
+from tests.support.tunnel_totals import sums_of
 from tests.unit import sample_swarm
 from tests.unit.dashboard_swarm import EPOCH, crash, snapshot, with_exit, with_flows
 from tests.unit.sample_swarm import NOW_S
@@ -32,7 +33,6 @@ from swarmnet.cli.dashboard.view import View, view
 from swarmnet.client.client import Client
 from swarmnet.client.control import A, Q, Rpc
 from swarmnet.core.errors import FailedPrecondition, Unavailable
-from swarmnet.core.network.paths.tunnel_totals import sums_of
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import stamp
 
@@ -321,12 +321,13 @@ def grown(history: History, name: str) -> list[int]:
 
 def test_counters_survive_sa_replacement_and_unresponsive_nodes() -> None:
     swarm, history = snapshot(3), History()
-    inbound = kernel(swarm, "w1").networks[0].tunnels[0].inbound
-    inbound.replayed = 5
+    swarm = replace(swarm, encryption=in_sums(swarm))
+    sums = kernel(swarm, "w1").networks[0].sums
+    sums.replayed = 5
     history.add(1, read(swarm, 0))
-    inbound.replayed = 7
+    sums.replayed = 7
     history.add(2, read(swarm, 0))
-    inbound.replayed = 0  # another SA, with the next key
+    sums.replayed = 0  # another SA, with the next key
     history.add(3, read(swarm, 4))
     kernel(swarm, "w1").error = "gone for a moment"
     history.add(4, read(swarm, 4))

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 from tests.support.timeouts import TIMEOUT_S
+from tests.support.tunnel_totals import sums_of
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1.usage_pb2 import UsageQuestion
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.keys.epochs import Role
-from swarmnet.core.network.paths.tunnel_totals import sums_of
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
 from swarmnet.worker.network.ipsec.xfrm import SaUse
 from swarmnet.worker.session import node_queries

@@ -21,7 +21,6 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.faults.stray_plaintext import STOP_TASKS
-from swarmnet.core.network.paths.tunnel_totals import sums_in
 
 _DROPPED_PLAINTEXT: Final = ("XfrmInNoPols", "XfrmInTmplMismatch", "XfrmOutPolBlock")
 """XFRM counters of dropped plaintext packets (Documentation/networking/xfrm_proc.rst)."""
@@ -129,7 +128,7 @@ def status(session: Session, networks: tuple[str, ...], per_node: bool, format_:
     interactive = sys.stdout.isatty() and not (per_node or format_)
     request = control_pb2.GetEncryptionRequest(networks=networks, summed=per_node or interactive)
     answer = session.manager.GetEncryption(request)
-    count = sum(sums_in(network).tunnels for node in answer.nodes for network in node.networks)
+    count = sum(network.sums.tunnels for node in answer.nodes for network in node.networks)
     if interactive and count > _MAX_TERMINAL_ROWS:
         per_node = True
         hint = "specify networks to see their tunnels, or use --format table to see all."
@@ -259,7 +258,7 @@ def _spi(tunnel: encryption_pb2.Tunnel, end: Any) -> str:
 
 
 def _node_row(node: encryption_pb2.NodeEncryption) -> Row:
-    sums = [sums_in(each) for each in node.networks]
+    sums = [each.sums for each in node.networks]
     return {
         "Node": node.hostname,
         "ID": node.node_id,

@@ -1,13 +1,8 @@
-"""Totals of tunnel counters, for clients that do not need each tunnel."""
+"""The totals that a worker reports in place of single tunnels."""
 
 from collections.abc import Collection
 
 from swarmnet.api.v1 import encryption_pb2 as encryption
-
-
-def sums_in(network: encryption.NetworkEncryption) -> encryption.TunnelSums:
-    """Return a network's tunnel totals. Compute them if the answer lists single tunnels instead."""
-    return network.sums if network.HasField("sums") else sums_of(network.tunnels)
 
 
 def sums_of(tunnels: Collection[encryption.Tunnel]) -> encryption.TunnelSums:
