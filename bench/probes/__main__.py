@@ -93,7 +93,7 @@ def start_prober(report: Report, worker: Host, peers: tuple[Peer, ...]) -> async
     )
     members = [Rumor(each.node_id, "", 1, State.ALIVE) for each in peers]
     wanted = replace(wanted, networks=(first, replace(second, encrypted=True)))
-    prober.adjust(wanted, frozenset(each.node_id for each in peers), frozenset())
+    prober.adjust(wanted, frozenset())
     prober.applied(wanted, applied, lambda: members)
     return worker.here(lambda: asyncio.create_task(prober.run()))
 

@@ -16,7 +16,6 @@ from tests.kernel.hosts import (
     exchange,
     task_id,
     task_ip,
-    udp_ports,
 )
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -40,7 +39,7 @@ class Worker:
         self.flush = flush
         self.host, self.wanted = host, desired(host, other, encrypted=encrypted)
         self.members = [Rumor(other.name, "", 1, State.ALIVE)]
-        self.probed, self.down = frozenset({other.name}), frozenset()
+        self.down = frozenset()
         self.sockets = ProbeSockets(host.datapath.network_namespace)
         self.restart()
 
@@ -63,9 +62,9 @@ class Worker:
     def apply(self, **changes):
         first, *others = self.wanted.networks
         self.wanted = replace(self.wanted, networks=(replace(first, **changes), *others))
-        adjusted = self.prober.adjust(self.wanted, self.probed, self.down)
+        adjusted = self.prober.adjust(self.wanted, self.down)
         self.prober.applied(adjusted, self.host.apply(adjusted), lambda: self.members)
-        self.peer, self.woken = adjusted.networks[0].peers[0], False
+        self.peer, self.woken = next(iter(adjusted.networks[0].peers), None), False
 
     def send_to(self, other, size=1):
         """Send one datagram between the tasks. Its receiver is bound, so that nothing comes back."""
@@ -167,9 +166,10 @@ def test_a_block_stays_reported_through_a_restart_and_a_brief_absence_of_the_pee
     two.restart()
     run(1, one, two)
     assert two.conditions == [VXLAN]
+    present = two.wanted.networks[0].peers
     for absent_s, conditions in ((5, [VXLAN]), (65, [])):
-        for two.probed, seconds in ((frozenset(), absent_s), (frozenset({"w1"}), 1)):
-            two.apply()
+        for peers, seconds in (((), absent_s), (present, 1)):
+            two.apply(peers=peers)
             run(seconds, one, two)
         assert two.conditions == conditions
     run(25, one, two)
@@ -179,7 +179,7 @@ def test_a_block_stays_reported_through_a_restart_and_a_brief_absence_of_the_pee
     assert two.conditions == []
 
 
-def test_silence_is_reported_unless_the_peer_is_down_or_too_old(pair):
+def test_silence_is_reported_unless_the_peer_is_down(pair):
     one, _ = pair()
     one.members = []
     run(25, one)
@@ -191,11 +191,6 @@ def test_silence_is_reported_unless_the_peer_is_down_or_too_old(pair):
     one.restart(gossip_port=0)
     run(30, one)
     assert one.conditions == []
-    one.probed = frozenset()
-    one.restart()
-    with one.host.lab.capture(one.host) as frames:
-        run(30, one)
-    assert (one.conditions, PLAIN_PORT in udp_ports(frames)) == ([], False)
 
 
 def test_probes_survive_a_replaced_device_and_a_network_that_the_peer_lacks(pair):

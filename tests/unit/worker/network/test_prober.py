@@ -47,10 +47,10 @@ class Worker:
             behind_nat=False,
         )
 
-    async def run(self, seconds, peer=State.ALIVE, probed=("w2",), desired=DESIRED):
+    async def run(self, seconds, peer=State.ALIVE, desired=DESIRED):
         """Tick with the peer in the given gossip state, and return what is then reported as blocked."""
         report = Report({each.id: NetworkReport() for each in desired.networks})
-        self.prober.adjust(desired, frozenset(probed), frozenset())
+        self.prober.adjust(desired, frozenset())
         self.prober.applied(desired, report, lambda: [Rumor("w2", "", 1, peer)])
         for _ in range(int(seconds / TICK_S)):
             await self.prober.tick()
@@ -76,7 +76,8 @@ async def test_a_lost_link_is_not_remembered_as_a_block(tmp_path, restart, no_go
     if restart:
         worker = Worker(tmp_path / "paths.json")
     else:
-        await worker.run(1, probed=())
+        alone = tuple(replace(each, peers=()) for each in DESIRED.networks)
+        await worker.run(1, desired=replace(DESIRED, networks=alone))
     assert await worker.run(1) == remembered
     assert await worker.run(25) == [VXLAN]
 
@@ -86,7 +87,7 @@ def test_only_a_drained_node_follows_the_path_to_a_drained_peer(tmp_path, draine
     (file := tmp_path / "paths.json").write_text('[1500, {"w2 192.0.2.2 plain": [0, 0, 700]}, []]')
     peer = {"node_id": "w2", "drained": "w2" in drained}
     assigned, _ = split_assignment(Assignment(drained="w1" in drained, networks=[{"peers": [peer]}]))
-    adjusted = Worker(file).prober.adjust(DESIRED, frozenset({"w2"}), frozenset(), assigned.mtu_exempt)
+    adjusted = Worker(file).prober.adjust(DESIRED, frozenset(), assigned.mtu_exempt)
     assert (adjusted.networks[0].peers[0].path_mtu, adjusted.gossip_port) == (path_mtu, 7946)
 
 
@@ -120,7 +121,7 @@ async def test_starts_wait_a_bounded_time_for_a_tunnel_through_nat(tmp_path, pee
     desired = replace(DESIRED, networks=(replace(NETWORK, encrypted=True, peers=peers),))
     worker = Worker(tmp_path / "paths.json")
     for seconds, awaited in ((0, {"w2"}), (wait_s - 1, {"w2"}), (1, set())):
-        await worker.run(seconds, peer, ("w2", "w3"), desired)
+        await worker.run(seconds, peer, desired)
         assert worker.prober.opening_peers() == awaited
 
 
@@ -128,7 +129,7 @@ async def test_starts_wait_a_bounded_time_for_a_tunnel_through_nat(tmp_path, pee
 async def test_a_greeting_counts_with_the_padding_of_any_release(tmp_path, length):
     worker = Worker(tmp_path / "paths.json")
     await worker.run(1)
-    worker.prober.adjust(DESIRED, frozenset({"w2"}), frozenset(), greeted=frozenset({"net"}))
+    worker.prober.adjust(DESIRED, frozenset(), greeted=frozenset({"net"}))
     worker.sockets.receive = lambda: [greeting(None, "w2", "w1", "net")[:length]]
     await worker.prober.tick()
     assert worker.prober.greetings.heard == {"net": {2}}
@@ -167,7 +168,7 @@ async def test_a_slow_setup_does_not_use_up_the_wait_for_a_tunnel_through_nat(tm
     peers = (Peer("w2", 2, "192.0.2.2", translated=True),)
     desired = replace(DESIRED, networks=(replace(NETWORK, encrypted=True, peers=peers),))
     worker = Worker(tmp_path / "paths.json")
-    worker.prober.adjust(desired, frozenset({"w2"}), frozenset())
+    worker.prober.adjust(desired, frozenset())
     for _ in range(int(60 / TICK_S)):
         await worker.prober.tick()
     for seconds, awaited in ((14, {"w2"}), (1, set())):

@@ -43,8 +43,7 @@ class DesiredNetworks:
                 remote[id_],
                 groups[id_].virtuals,
                 mesh_marks=assignment.mesh_marks,
-                has_steps=assignment.has_steps,
-                binds_plain=assignment.binds_plain,
+                in_swarm=assignment.gossip is not None,
             )
             for id_, each in assignment.networks.items()
         )
@@ -58,8 +57,7 @@ def _desired_network(
     virtuals: tuple[VirtualIp, ...],
     *,
     mesh_marks: frozenset[str],
-    has_steps: bool,
-    binds_plain: bool,
+    in_swarm: bool,
 ) -> DesiredNetwork:
     network = assigned.network
     mesh = (each.mac for each in remote if service_mark(each.id) in mesh_marks)
@@ -81,12 +79,12 @@ def _desired_network(
         mesh=frozenset(mesh) if network.ingress else None,
         policy=assigned.policy,
         plain=PlainTunnel(network.port, sends=stage is Stage.PREPARED) if is_both else None,
-        agreed=((network.mtu, network.path_mtu), *former) if has_steps else (),
+        agreed=((network.mtu, network.path_mtu), *former) if in_swarm else (),
         step=network.step,
         lanes=tuple(network.lane_indices),
         was_plain=network.encrypted and network.HasField("encrypted_at"),
         name=network.name,
-        binds_plain=binds_plain,
+        binds_plain=in_swarm,
     )
 
 

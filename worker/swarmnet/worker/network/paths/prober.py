@@ -120,7 +120,6 @@ class Prober:
     def adjust(
         self,
         desired: Desired,
-        probed: frozenset[str],
         down: frozenset[str],
         mtu_exempt: frozenset[str] = frozenset(),
         greeted: frozenset[str] = frozenset(),
@@ -134,12 +133,12 @@ class Prober:
             (e.id, e.port, e.plain, e.peers, e.lanes, e.binds_plain, e.policy is None)
             for e in desired.networks
         ]
-        inputs = probed, greeted, shapes
+        inputs = greeted, shapes
         if inputs != self._inputs:
             self._inputs, distinct = inputs, without_stale_peers(desired)
             self.greetings.set_networks(distinct, greeted)
             self._binding.set_networks(distinct.networks)
-            self._set_tunnels(distinct, probed)
+            self._set_tunnels(distinct)
         for tunnel in self._tunnels.values():
             tunnel.requested = tunnel.path.fallback
         networks = self._binding.adjust(desired)
@@ -232,7 +231,7 @@ class Prober:
         is_gone = id_ in self._down or self._peers[id_].presence >= Presence.UNREACHABLE
         return tunnel.path.delivery is not Delivery.WORKING and self._ticks < tunnel.opens_by and not is_gone
 
-    def _set_tunnels(self, desired: Desired, probed: frozenset[str]) -> None:
+    def _set_tunnels(self, desired: Desired) -> None:
         shared: dict[tuple[Peer, bool], list[Device]] = {}
         widest: dict[tuple[Peer, bool], tuple[int, Device | None]] = {}
         forms = (form for each in desired.networks for form in each.forms())
@@ -240,10 +239,9 @@ class Prober:
         for network in sorted(forms, key=lambda each: (each.is_preparing, each.index)):
             device = Device(network.id, network.port)
             for peer in network.peers:
-                if peer.node_id in probed:
-                    shared.setdefault((peer, network.encrypted), []).append(device)
-                    if len(network.lanes) > widest.get((peer, True), (0,))[0]:
-                        widest[peer, True] = len(network.lanes), device
+                shared.setdefault((peer, network.encrypted), []).append(device)
+                if len(network.lanes) > widest.get((peer, True), (0,))[0]:
+                    widest[peer, True] = len(network.lanes), device
         for gone in (each for key, each in self._tunnels.items() if key not in shared):
             self._peers[gone.peer.node_id].remove(gone.name)
         self._tunnels = {key: self._tunnels.get(key) or self._new_tunnel(desired, *key) for key in shared}
