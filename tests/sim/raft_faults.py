@@ -8,6 +8,7 @@ from tests.sim.memory_disk import MemoryDisk
 from tests.sim.raft_machine import Machine, Process
 from tests.sim.raft_net import Conditions, Network
 from tests.sim.raft_world import World
+from tests.support.raft_ages import remembers_more
 
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.manager.raft.entries import Change
@@ -215,7 +216,7 @@ class Faults:
             process is not None
             and name in process.members
             and self._network.is_open(name, process.name)
-            and process.engine.candidacy.age_exchange.remembers_more(name, snapshot.age_then)
+            and remembers_more(process.engine, name, snapshot.age_then)
             for process in others
         )
 

@@ -4,7 +4,6 @@ import re
 from typing import Final
 
 from swarmnet.core import errors
-from swarmnet.core.compat import wording
 
 NO_PAGE: Final = "page not found"
 NOT_A_MANAGER: Final = (
@@ -48,7 +47,7 @@ _SWARMNET_ONLY: Final = re.compile(
 
 
 def status_of(error: errors.SwarmnetError) -> int:
-    if (cause := wording.cause_of(error)) in _STATUS_BY_CAUSE:
+    if (cause := error.details.get("cause", "")) in _STATUS_BY_CAUSE:
         return _STATUS_BY_CAUSE[cause]
     return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
 

@@ -32,6 +32,7 @@ from dataclasses import dataclass, replace
 from functools import reduce
 from hashlib import sha256
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
+from itertools import batched
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swarmnet.core.secret import SecretBytes
@@ -198,8 +199,7 @@ def sign_all(private: SecretBytes, endpoints: Sequence[Endpoint]) -> list[bytes]
     """Sign the endpoints in batches, and return one signature for each."""
     signatures = []
     batch_size = BATCH >> max([len(_own_siblings(each)) for each in endpoints], default=0)
-    for start in range(0, len(endpoints), batch_size):
-        batch = endpoints[start : start + batch_size]
+    for batch in batched(endpoints, batch_size, strict=False):
         signatures += [sign(private, batch[0])] if len(batch) == 1 else _sign_batch(private, batch)
     return signatures
 
@@ -246,8 +246,7 @@ def _sign_batch(private: SecretBytes, batch: Sequence[Endpoint]) -> list[bytes]:
             if (sibling := place ^ 1) < len(row):
                 turns[index] |= (place & 1) << len(paths[index]) // _HASH_BYTES
                 paths[index] += row[sibling]
-        pairs = [row[at : at + 2] for at in range(0, len(row), 2)]
-        row = [_node(*pair) if len(pair) == 2 else pair[0] for pair in pairs]
+        row = [_node(*pair) if len(pair) == 2 else pair[0] for pair in batched(row, 2, strict=False)]
         places = [place // 2 for place in places]
     key = _signing_key(private)
     ed25519 = key.sign(_LABEL_ROOT + row[0])

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import errors
-from swarmnet.core.compat import wording
 from swarmnet.core.errors import Cause, SwarmnetError
 
 
@@ -52,7 +51,7 @@ def contact_after(failures: Iterable[SwarmnetError]) -> Contact:
     verdicts = [error for error in failures if not isinstance(error, _MANAGERS_TROUBLE)]
     if not verdicts:
         return Alone()
-    if any(wording.cause_of(error) != Cause.UNCONFIRMED_WORKER for error in verdicts):
+    if any(error.details.get("cause") != Cause.UNCONFIRMED_WORKER for error in verdicts):
         return Refused()
     return Unconfirmed(frozenset(verdicts[0].details.get("tasks", "").split()))
 

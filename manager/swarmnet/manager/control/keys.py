@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import batched
 from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -53,10 +54,8 @@ class KeyHandlers(HandlerGroup):
         """Request key rotations in batches, because all scopes may not fit in one Raft command."""
         response = control.RotateKeysResponse()
         selected = _selected_scopes(Transaction(self._store.state), request.ref)
-        for first in range(0, len(selected), _BATCH_SIZE):
-            rotate = partial(
-                request_rotation, scope_ids=selected[first : first + _BATCH_SIZE], reason=KeyReason.REQUESTED
-            )
+        for batch in batched(selected, _BATCH_SIZE, strict=False):
+            rotate = partial(request_rotation, scope_ids=batch, reason=KeyReason.REQUESTED)
             response.scopes.extend(await self._store.transact(rotate))
         return response
 

@@ -103,11 +103,6 @@ class AgeExchange:
         journal = self._storage.journal
         return Age(self._storage.since, journal.written, journal.written_at_start, self._process)
 
-    def remembers_more(self, node_id: str, than: Age) -> bool:
-        """Report whether a higher write counter than `than` was seen from the peer earlier."""
-        known = self._ages.remembered.get(node_id)
-        return known is not None and than.is_before(known)
-
     def connected(self, node_id: str) -> None:
         self._send_age(node_id)
         self._connected.add(node_id)

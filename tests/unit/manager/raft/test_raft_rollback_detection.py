@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.support.raft_ages import remembers_more
 from tests.support.timeouts import NEVER_S
 from tests.support.waiting import until
 from tests.unit.raft_cluster import cluster
@@ -199,8 +200,8 @@ async def test_restored_machine_rejoins_automatically(tmp_path: Path) -> None:
         await machine.start()
         kept = machine.node._engine.candidacy.age_exchange.age
         await made.put(b"since")
-        others = [each.node._engine.candidacy.age_exchange for each in made.managers if each is not machine]
-        await until(lambda: all(each.remembers_more(machine.node_id, kept) for each in others))
+        others = [each.node._engine for each in made.managers if each is not machine]
+        await until(lambda: all(remembers_more(each, machine.node_id, kept) for each in others))
         await machine.stop()
         restore_vm_snapshot(tmp_path / "snapshot", machine.directory)
         joined = since(REAL_DISK, machine.directory)

@@ -18,10 +18,8 @@ from typing import Final
 
 from swarmnet.core.errors import NotSupportedHere
 from swarmnet.host.system import distribution
-from swarmnet.host.system.libc import check, libc
 from swarmnet.worker.network.overlay.namespaces import enter_namespace_of, in_namespace_of
 
-_CLONE_FILES: Final = 0x400
 _MAX_UNCLOSED: Final = 512
 """Sockets open faster than they close."""
 _FIRST_UNCLOSED: Final = 64
@@ -89,7 +87,7 @@ def _unshare_descriptors() -> None:
     """Give the calling thread a private descriptor table and move it to the process's namespace."""
     # A signal handler wakes the event loop through a descriptor that this thread is about to close.
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    check(libc.unshare(_CLONE_FILES), "unshare")
+    os.unshare(os.CLONE_FILES)
     for descriptor in map(int, os.listdir("/proc/thread-self/fd")):
         if descriptor > 2:
             with suppress(OSError):  # the descriptor of the listing itself

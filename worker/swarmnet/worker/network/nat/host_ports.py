@@ -325,5 +325,5 @@ def _load(memory: Path) -> tuple[PortForward, ...]:
 
 
 def _encode(forwards: Iterable[PortForward]) -> bytes:
-    """Encode the forwards, without their sources and an empty `host_ip`."""
-    return json.dumps([astuple(each)[: 5 if each.host_ip else 4] for each in forwards]).encode()
+    """Encode the forwards, without their sources."""
+    return json.dumps([astuple(each)[:5] for each in forwards]).encode()
