@@ -190,7 +190,7 @@ ASCENDING = {
         TASK_STOP_S,
         value("worker.network.remote_endpoints.LINGER_S"),
     ),
-    "a network's removal waits for its last task": (TASK_STOP_S, limits.NETWORK_REMOVAL_S),
+    "a network's removal waits for its last task": (TASK_STOP_S, limits.NETWORK_REMOVAL_TIMEOUT_S),
     "a worker waits until a task is drained and killed": (
         DRAIN_S + value("worker.orchestrator.process.shims.KILL_TIMEOUT_S"),
         value("worker.common.agent._STOP_TIMEOUT_S"),

@@ -182,7 +182,7 @@ NODE_DESCRIPTION_BYTES: Final = 64 * 1024
 """The largest hello, or report of capabilities, that the managers accept from a worker."""
 RESTART_DELAY_S: Final = 5.0
 STOP_GRACE_PERIOD_S: Final = 10.0
-NETWORK_REMOVAL_S: Final = 150.0
+NETWORK_REMOVAL_TIMEOUT_S: Final = 150.0
 """The client's timeout for removing a network, which waits for the network's last tasks to stop."""
 ADDRESS_POOL: Final = "10.0.0.0/8"
 SUBNET_PREFIX_LENGTH: Final = 24

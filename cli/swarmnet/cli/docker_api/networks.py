@@ -28,7 +28,7 @@ from swarmnet.core.docker.networks import (
 )
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InUse, NotAManager, NotFound, Unavailable
-from swarmnet.core.limits import NETWORK_REMOVAL_S
+from swarmnet.core.limits import NETWORK_REMOVAL_TIMEOUT_S
 from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.rule_warnings import network_warnings
 
@@ -139,7 +139,9 @@ async def remove_network(request: web.Request) -> web.Response:
     if network.ingress:
         await _remove_mesh_service(gateway, network)
     # Unlike docker, wait for the network's last tasks to stop: they need its keys until then.
-    await gateway.swarm.RemoveNetwork(control.GetRequest(ref=network.meta.id), timeout_s=NETWORK_REMOVAL_S)
+    await gateway.swarm.RemoveNetwork(
+        control.GetRequest(ref=network.meta.id), timeout_s=NETWORK_REMOVAL_TIMEOUT_S
+    )
     return web.Response(status=204)
 
 

@@ -2,7 +2,7 @@
 
 import grpc
 import pytest
-from tests.support.timeouts import TIMEOUT_S
+from tests.support.timeouts import SCALE, TIMEOUT_S
 from tests.unit.fake_swarm import Host
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -16,7 +16,7 @@ from swarmnet.core.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from swarmnet.core.limits import NETWORK_REMOVAL_S
+from swarmnet.core.limits import NETWORK_REMOVAL_TIMEOUT_S
 
 NETWORK_ID, SERVICE_ID = "n" * 25, "s" * 25
 
@@ -118,7 +118,8 @@ def test_network_rm_waits_long_enough_for_tasks_to_stop(host: Host) -> None:
     fake = host.manager()
     for command in ("inspect", "rm"):
         host.swarmnet("network", command, "a")
-    assert fake.deadlines_s["GetNetwork"] < NETWORK_REMOVAL_S - TIMEOUT_S < fake.deadlines_s["RemoveNetwork"]
+    enough_s = SCALE * NETWORK_REMOVAL_TIMEOUT_S - TIMEOUT_S
+    assert fake.deadlines_s["GetNetwork"] < enough_s < fake.deadlines_s["RemoveNetwork"]
 
 
 @pytest.mark.parametrize("noun", ["network", "volume"])
