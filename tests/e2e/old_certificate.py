@@ -24,6 +24,7 @@ from tests.support.timeouts import TIMEOUT_S
 from swarmnet.api.v1 import dispatcher_pb2, local_pb2, raft_pb2
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.limits import MANAGER_PORT, RAFT_PORT
+from swarmnet.core.network.keys.key_chain import Opener
 from swarmnet.core.status import TRAILER, decode
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity
@@ -75,6 +76,7 @@ async def try_everything(identity: Identity, host: str) -> dict[str, str]:
                 request = dispatcher_pb2.WorkerMessage(
                     hello=dispatcher_pb2.Hello(
                         hostname="x",
+                        key_offer=Opener(bytes(32)).public,
                         capabilities={"cluster_version": CURRENT},
                         gossip_address=f"{_UNUSED_ADDRESS}:7946",
                         data_path_address=_UNUSED_ADDRESS,

@@ -21,6 +21,7 @@ from itertools import permutations
 from pathlib import Path
 
 from tests.sim.rotation_worker import Killed, SimWorker
+from tests.support.assignments import message_of
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -42,7 +43,6 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.registration import register
-from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.keymanager import KeyManager, rekey_after_silence, request_rotation
 

@@ -10,7 +10,7 @@ from tests.unit import local_raft
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.assignment_deltas import Merger
+from swarmnet.core.network.keys.key_chain import Opener
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.manager.dispatcher.service import DispatcherService
@@ -18,12 +18,14 @@ from swarmnet.manager.identity import Caller, CallerRole, set_caller
 
 LOCAL_PEER = SimpleNamespace(peer=lambda: "ipv4:127.0.0.1:40000")
 """The gRPC context of a session."""
+_OFFER_SEED = b"w" * 32
+KEY_OFFER = Opener(_OFFER_SEED).public
 
 
 def keys_of(index: int) -> dict[str, Any]:
     """Return the public keys in the Hello of the worker with this index."""
     key = PairKey(SecretBytes(bytes([index % 256]) * 32))
-    return {"pair_key": key.public, "signing_key": key.signing_key}
+    return {"pair_key": key.public, "signing_key": key.signing_key, "key_offer": KEY_OFFER}
 
 
 class ObedientWorker:
@@ -40,7 +42,9 @@ class ObedientWorker:
         self.latest = dispatcher.Assignment()
         self.received: list[dispatcher.Assignment] = []
         self.removed = ""
-        self._merger = Merger()
+        self.wire: list[bytes] = []
+        """The messages as they arrived."""
+        self._opener = Opener(_OFFER_SEED)
         self._obeys = obeys
         self._outgoing: asyncio.Queue[dispatcher.WorkerMessage | None] = asyncio.Queue()
         self._questions: asyncio.Queue[dispatcher.Question] = asyncio.Queue()
@@ -92,6 +96,10 @@ class ObedientWorker:
     async def _run(self) -> None:
         set_caller(Caller(self.node_id, CallerRole.WORKER))
         async for message in self._service.Session(self._messages(), LOCAL_PEER):
+            self.wire.append(message.SerializeToString())
+            if message.HasField("blob"):
+                self._opener.take(message.blob)
+                continue
             if message.HasField("removed"):
                 self.removed = message.removed.reason
                 continue
@@ -99,8 +107,7 @@ class ObedientWorker:
                 self._questions.put_nowait(message.question)
                 continue
             async with self._changed:
-                self._merger.complete(message.assignment)
-                self.latest = message.assignment
+                self.latest = self._opener.opened(message.assignment)
                 self.received.append(message.assignment)
                 self._changed.notify_all()
             if self._obeys:

@@ -17,7 +17,9 @@ if any(argument.endswith("swarmnet-manager") for argument in sys.orig_argv):
     def _recorded(
         session: WorkerSession, assignment: NodeAssignment, tag: int
     ) -> dispatcher_pb2.ManagerMessage:
-        raw = message_of(assignment).assignment.SerializeToString()
+        whole = message_of(assignment, None).assignment
+        whole.keys.extend(dispatcher_pb2.Keys.FromString(assignment.keys.reveal()).scopes)
+        raw = whole.SerializeToString()
         with open(os.path.join(os.environ["SWARMNET_TEST_RECORD"], session.node_id), "ab") as file:
             file.write(struct.pack("!I", len(raw)) + raw)
         return _original(session, assignment, tag)

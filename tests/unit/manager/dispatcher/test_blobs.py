@@ -59,7 +59,8 @@ async def test_blob_is_sent_once_before_the_assignment_that_needs_it() -> None:
 
 
 async def test_network_is_sent_again_only_after_a_change() -> None:
-    opener, session = Opener(bytes(32)), WorkerSession("w2", key_offer=b"")
+    opener = Opener(bytes(32))
+    session = WorkerSession("w2", opener.public)
     messages = session.messages()
     known = ""
     for name, is_sent in (("a", True), ("a", False), ("b", True), ("b", False)):
@@ -81,11 +82,7 @@ async def test_network_is_sent_again_only_after_a_change() -> None:
             Opener(bytes(32)).opened(dispatcher.Assignment(networks=[{"network": network, **partial}]))
 
 
-async def test_worker_without_a_key_offer_gets_no_blobs() -> None:
-    session = WorkerSession("w1", key_offer=b"")
-    session.offer(assignment(s=PASSWORD))
-    message = await anext(session.messages())
-    assert PASSWORD not in message.SerializeToString()
+def test_blob_without_a_key_offer_is_refused() -> None:
     with pytest.raises(Internal, match="cannot decrypt"):
         Opener(bytes(32)).take(dispatcher.SealedBlob(sealed=b"junk"))
 

@@ -4,6 +4,7 @@ import random
 from typing import Any
 
 import pytest
+from tests.support.assignments import message_of
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -14,7 +15,6 @@ from swarmnet.core.orchestrator.last_rules import LastRules
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Event
 from swarmnet.manager.dispatcher.assignment import Assignments, NodeAssignment
-from swarmnet.manager.dispatcher.session import message_of
 
 ON = ["net-a"]
 

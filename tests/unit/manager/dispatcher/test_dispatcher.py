@@ -264,6 +264,7 @@ def hello(**changed: object) -> dispatcher.WorkerMessage:
         [hello(gossip_address="192.0.2.1")],
         [hello(gossip_address="192.0.2.1:70000")],
         [hello(capabilities=types.NodeCapabilities(images=["x" * 1000] * 70))],
+        [hello(key_offer=b"")],
         [hello(key_offer=b"short")],
         [hello(key_offer=bytes(32))],
         [hello(), hello()],

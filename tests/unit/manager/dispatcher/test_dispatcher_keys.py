@@ -11,7 +11,6 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Unavailable
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.network.keys.key_chain import KeyOffer
 from swarmnet.core.store.state import Transaction
 
 
@@ -35,22 +34,17 @@ async def test_key_report_during_registration_is_discarded(
     assert bench.service.acks.of(GOSSIP_SCOPE) == {}
 
 
-async def test_worker_with_a_key_offer_gets_keys_only_encrypted(bench: Bench) -> None:
-    mine = KeyOffer(b"w" * 32)
-    worker = bench.worker(1, key_offer=mine.public)
-    first = await worker.until(lambda a: bool(a.sealed_keys))
-    chain = mine.workers_end(first.key_offer)
+async def test_worker_gets_keys_only_encrypted(bench: Bench) -> None:
+    worker = bench.worker(1)
+    first = await worker.until(lambda a: True)
     await bench.put(assigned("a", "node-w1", "net-net"))
     second = await worker.until(lambda a: bool(a.tasks))
-    opened = [dispatcher.Keys.FromString(chain.open(each.sealed_keys)) for each in (first, second)]
-    assert [[each.scope for each in keys.scopes] for keys in opened] == [
+    assert [[each.scope for each in opened.keys] for opened in (first, second)] == [
         [GOSSIP_SCOPE],
         [GOSSIP_SCOPE, "net-net"],
     ]
-    secrets = [epoch.secret for keys in opened for scope in keys.scopes for epoch in scope.epochs]
-    for sent in worker.received:
-        assert not sent.keys
-        assert not any(secret in sent.SerializeToString() for secret in secrets)
+    secrets = [epoch.secret for opened in (first, second) for scope in opened.keys for epoch in scope.epochs]
+    assert not any(secret in sent for secret in secrets for sent in worker.wire)
 
 
 async def test_node_drained_by_force_gets_no_tasks_or_network_keys(bench: Bench) -> None:

@@ -1,5 +1,6 @@
 """Workers learn which images the services and their rollbacks need."""
 
+from tests.support.assignments import message_of
 from tests.unit import local_raft as local
 from tests.unit.control_api import make_swarm
 
@@ -7,7 +8,6 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.assignment_deltas import Merger
 from swarmnet.core.store.state import Event
 from swarmnet.manager.dispatcher.assignment import Assignments
-from swarmnet.manager.dispatcher.session import message_of
 
 
 def service(name: str, digest: str, previous: str = "host") -> types.Service:

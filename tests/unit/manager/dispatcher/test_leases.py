@@ -6,6 +6,7 @@ from ipaddress import ip_address
 from typing import Any
 
 import pytest
+from tests.support.assignments import message_of
 from tests.support.permissive import trusting_orchestrator
 from tests.support.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
@@ -29,7 +30,6 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.manager.dispatcher import attachments
 from swarmnet.manager.dispatcher.assignment import Assignments
-from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.manager.dispatcher.statuses import Statuses
 from swarmnet.manager.migrations.task_attachments import may_sign
 from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, EndpointKeys, replace_endpoint_key

@@ -8,6 +8,7 @@ import pytest
 from tests.support.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import assigned
+from tests.unit.obedient_worker import KEY_OFFER
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -31,7 +32,7 @@ def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class _Session(WorkerSession):
     def __init__(self, node_id: str, offered: Callable[[str], None]) -> None:
-        super().__init__(node_id, b"")
+        super().__init__(node_id, KEY_OFFER)
         self._offered_to = offered
 
     def offer(self, assignment: NodeAssignment) -> None:
@@ -71,7 +72,7 @@ def _remove_the_last(transaction: Transaction) -> None:
 
 
 async def test_question_about_a_change_follows_its_assignment() -> None:
-    store, sessions = Bench().store, {NODES[-1]: WorkerSession(NODES[-1], key_offer=b"")}
+    store, sessions = Bench().store, {NODES[-1]: WorkerSession(NODES[-1], KEY_OFFER)}
     pusher, messages = Pusher(store, lambda: (), sessions, lambda _: None), sessions[NODES[-1]].messages()
     question = dispatcher.Question(applied=dispatcher.AppliedQuestion())
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
@@ -152,7 +153,7 @@ def _on_twenty_networks() -> Store:
 
 async def test_a_node_on_many_networks_takes_many_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher_pusher, "_PREPARING_S", 0.0)  # one network or task in a turn
-    session, given, turns = WorkerSession(NODES[0], key_offer=b""), [], 0
+    session, given, turns = WorkerSession(NODES[0], KEY_OFFER), [], 0
     monkeypatch.setattr(session, "offer", given.append)
     pusher = Pusher(_on_twenty_networks(), lambda: (), {NODES[0]: session}, lambda _: None)
     running = asyncio.create_task(pusher.run())

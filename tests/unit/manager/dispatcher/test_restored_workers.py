@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 from tests.support.timeouts import TIMEOUT_S
 from tests.unit.dispatcher_bench import Bench, assigned, running
+from tests.unit.obedient_worker import KEY_OFFER
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -35,7 +36,7 @@ def test_worker_with_advancing_counters_is_not_restored() -> None:
 
 async def test_messages_in_flight_at_a_new_session_are_not_counted_twice(bench: Bench) -> None:
     admission = bench.service.admission
-    first, second, third = (WorkerSession("node-w1", key_offer=b"") for _ in range(3))
+    first, second, third = (WorkerSession("node-w1", KEY_OFFER) for _ in range(3))
     async with admission.admit(first, hello()), admission.admit(second, hello(spoken=3)):
         admission.record_contact(first, dispatcher.WorkerMessage())
         async with admission.admit(third, hello(spoken=3)):

@@ -8,13 +8,12 @@ from typing import Any
 import pytest
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import Bench, running
-from tests.unit.obedient_worker import ObedientWorker
+from tests.unit.obedient_worker import KEY_OFFER, ObedientWorker
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import PermissionDenied, Unavailable
 from swarmnet.core.identity.session_proof import proof_message
-from swarmnet.core.network.keys.key_chain import Opener
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import duration
@@ -26,9 +25,8 @@ def boot() -> PairKey:
 
 
 def hello(key: PairKey, signer: PairKey | None = None) -> dict[str, Any]:
-    offer = Opener(secrets.token_bytes(32)).public
-    proof = (signer or key).sign(proof_message(offer))
-    return {"pair_key": key.public, "signing_key": key.signing_key, "key_offer": offer, "proof": proof}
+    proof = (signer or key).sign(proof_message(KEY_OFFER))
+    return {"pair_key": key.public, "signing_key": key.signing_key, "key_offer": KEY_OFFER, "proof": proof}
 
 
 REAL = boot()
@@ -60,10 +58,9 @@ async def check_refused(copy: ObedientWorker, real: ObedientWorker) -> None:
     [
         hello(boot()),
         hello(REAL, boot()),
-        hello(REAL) | {"key_offer": b""},
         hello(REAL) | {"key_offer": boot().public},
     ],
-    ids=["own keys", "the worker's public keys", "replayed, no offer", "replayed, own offer"],
+    ids=["own keys", "the worker's public keys", "replayed, own offer"],
 )
 async def test_a_copy_is_refused_while_the_worker_answers(bench: Bench, claims: dict[str, Any]) -> None:
     real = await admitted(bench, **hello(REAL))

@@ -1,6 +1,7 @@
 """A down node that keeps endpoints: what its peers are told, and when its networks' keys rotate."""
 
 import pytest
+from tests.support.assignments import message_of
 from tests.unit import local_raft as local
 from tests.unit.core.test_audit import key_events
 
@@ -11,7 +12,6 @@ from swarmnet.core.network.keys.entitlement import entitled
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.dispatcher.assignment import Assignments
-from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.endpoint_keys import sign_endpoints
 from swarmnet.manager.network.keymanager import KeyManager, rekey_after_silence, rekey_without

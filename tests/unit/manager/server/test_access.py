@@ -22,6 +22,7 @@ from tests.unit.manager.wired_swarm import (
     rpcs_of,
     status_of,
 )
+from tests.unit.obedient_worker import KEY_OFFER
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -82,7 +83,7 @@ def hello_of(worker):
     )
     key = pair_key(worker.node_id)
     hello.pair_key, hello.signing_key = key.public, key.signing_key
-    hello.capabilities.cluster_version = CURRENT
+    hello.key_offer, hello.capabilities.cluster_version = KEY_OFFER, CURRENT
     return request_for("Dispatcher.Session", hello=hello)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.assignments import message_of
 from tests.support.permissive import trusting_orchestrator
 from tests.unit import local_raft as local
 from tests.unit.control_api import FakeManagers, create_network, create_service, make_api
@@ -27,7 +28,6 @@ from swarmnet.core.network.rules.policy import Mode
 from swarmnet.core.schema import new_state
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.attachments import Attachments
-from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.manager.orchestrator.allocator import Allocator
 from swarmnet.manager.orchestrator.scheduler import Scheduler
 from swarmnet.manager.store import Store

@@ -2,6 +2,7 @@
 
 from random import Random
 
+from tests.support.assignments import message_of
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -14,7 +15,6 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.assignment import Assignments
-from swarmnet.manager.dispatcher.session import message_of
 from swarmnet.worker.network.keys.scopes import parse_scopes
 
 KEYS = {name: PairKey(SecretBytes(name.encode() * 16)) for name in ("w1", "w2", "w3")}
