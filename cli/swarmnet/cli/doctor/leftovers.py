@@ -19,7 +19,8 @@ from swarmnet.core.orchestrator.attached import is_holder
 def on_host(run_dir: Path, state_dir: Path) -> Iterator[Finding]:
     """Yield a finding for each such service and container of this host's worker."""
     for name in sorted(set(_services(state_dir / "worker" / "tasks"))):
-        yield _finding(f"tasks of service {name}", f"`swarmnet service update --force {shlex.quote(name)}`")
+        fix = f"On a manager: `swarmnet service update --force {shlex.quote(name)}`"
+        yield _finding(f"tasks of service {name}", fix)
     for name in sorted(set(_containers(run_dir))):
         yield _finding(f"the interfaces of container {name}", "Stop that container, and start it again.")
 

@@ -10,7 +10,7 @@ from tests.unit.fake_swarm import make_host
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import V0_8
+from swarmnet.core.compat.version import V0_7, V0_8
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
 from swarmnet.manager.metrics import read_swarm
 
@@ -413,6 +413,22 @@ def test_writer_of_a_socket_is_replaced(swarm):
 
 
 # The upgrade
+
+
+@pytest.mark.parametrize(
+    ("options", "is_held"),
+    [(WRITE, True), (BIND, True), (f"{WRITE} --replicas=2", False), (f"{BIND},readonly", False)],
+)
+def test_writer_stays_on_a_worker_that_the_upgraded_manager_refuses(swarm, options, is_held):
+    local.set_version(swarm.state, V0_8)
+    swarm.create_on("w1", "db", options)
+    local.edit(swarm.state, types.Node, "node-w1", lambda n: setattr(n.capabilities, "cluster_version", V0_7))
+    swarm.mark_down("w1")
+    swarm.wait(30)
+    assert (set(hosts_of(swarm)) == {"w1"}) is is_held
+    assert ("Upgrade that worker" in swarm.run("service ps --no-trunc db")) is is_held
+    swarm.run("node update --availability=drain --force w1")
+    assert "w2" in hosts_of(swarm)
 
 
 def test_rule_starts_with_the_cluster_version_and_names_its_services_once(swarm):

@@ -36,7 +36,7 @@ def test_services_with_running_old_tasks_are_named_once(tmp_path: Path) -> None:
     fixes = [each.fix for each in leftovers.on_host(tmp_path / "run", tmp_path)]
     for each in locks.values():
         os.close(each)
-    assert fixes == [f"`swarmnet service update --force {each}`" for each in ("db", "my.web")]
+    assert fixes == [f"On a manager: `swarmnet service update --force {each}`" for each in ("db", "my.web")]
 
 
 async def test_container_with_an_old_lease_is_named(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from enum import IntEnum, auto
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.compat.version import OLDEST, supported_version
 from swarmnet.core.orchestrator.mounts import is_single_writer, local_mounts
 from swarmnet.core.orchestrator.slots.volumes.homes import Homes
 from swarmnet.core.orchestrator.slots.volumes.names import slot_task
@@ -53,8 +54,12 @@ def is_stateful(view: State | Transaction, service: types.Service) -> bool:
 
 
 def is_held(view: State | Transaction, task: types.Task) -> bool:
-    """Report whether a task counts as alive although its worker is down, because its host still answers."""
+    """Report whether a task counts as alive although its worker is down, because it probably still writes."""
     node = view.peek(types.Node, task.node_id)
-    if node is None or not node.host_runs or not task.spec.mounts:
+    if node is None or not task.spec.mounts:
+        return False
+    if supported_version(node) < OLDEST:  # it is down only because this release refuses it
+        return is_single_writer(task.spec) and not task.spec.stateful
+    if not node.host_runs:
         return False
     return Protection.NONE < protection_of(view, service_of(view, task)) < Protection.STATEFUL
