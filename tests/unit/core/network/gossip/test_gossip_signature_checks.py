@@ -64,8 +64,8 @@ def test_new_incarnation_and_leave_need_the_members_signature(known, state, inca
 
 def test_delta_that_cannot_be_verified_is_refused():
     owner = member("a")
-    stranger, peer, delta = member("b"), member("b", owner.sign(ALIVE)), owner.sign_delta("net", b"delta")
-    assert not stranger.is_signed_by_owner("net", "a", delta, "c")
+    unknown, peer, delta = member("b"), member("b", owner.sign(ALIVE)), owner.sign_delta("net", b"delta")
+    assert not unknown.is_signed_by_owner("net", "a", delta, "c")
     assert not peer.is_signed_by_owner("net", "a", b"delta", "c")
     assert not peer.is_signed_by_owner("other", "a", delta, "c")
     assert peer.is_signed_by_owner("net", "a", delta, "c")
