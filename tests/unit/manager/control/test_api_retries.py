@@ -2,7 +2,6 @@
 
 import pytest
 from tests.unit.control_api import NO_CONTEXT, FakeManagers, make_api, make_swarm
-from tests.unit.local_raft import edit
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -27,7 +26,6 @@ UPDATES = {
 class Api:
     def __init__(self):
         self.store = make_swarm()
-        edit(self.store.state, types.Cluster, "cluster", lambda each: setattr(each, "cluster_version", 5))
         self._api = make_api(self.store, FakeManagers())
 
     def call(self, rpc, request):
