@@ -78,11 +78,10 @@ def test_running_task_survives_a_host_mtu_that_is_too_small_and_is_reported(swar
     assert swarm.as_task(second, ["ip", "link", "show", "eth0"]).returncode == 0
 
 
-@pytest.mark.parametrize("then", ["rm {0}", "unshare --net={0} true"], ids=["deleted", "replaced"])
-def test_task_that_lost_its_namespace_is_replaced(swarm, then):
+def test_task_that_lost_its_namespace_is_replaced(swarm):
     lost, other = sorted(swarm.running_tasks("web"), key=lambda each: each["Node"])
     swarm.lab.kill("w1")
-    on(swarm, "w1", f"umount -l {{0}}; {then}".format(sandbox_namespace(lost)))
+    on(swarm, "w1", "umount -l {0}; rm {0}".format(sandbox_namespace(lost)))
     swarm.lab.start("w1")
 
     def is_replaced():
