@@ -35,6 +35,7 @@ _COSTLY_UNITS: Final = """
 """The long simulations, and the tests of Raft, tools, migration and volume placement, which `make test`
 leaves to `test-extended`."""
 _PLAIN_UNITS: Final = "-root -extended -explore"
+_RAFT: Final = "unit/manager/raft"
 _ROTATION: Final = "e2e/test_encrypted_swarm.py"
 _STOCK: Final = "e2e/test_stock_kernel_lab.py"
 _LOCKDOWN: Final = f"{_STOCK}::test_worker_restarts_without_loss_in_lockdown"  # the rotation simulation
@@ -163,7 +164,8 @@ _WITHOUT_SLOW_CHECKS: Final = without(f"{_NIGHTLY_FAULTS} {_NIGHTLY_SIM}")
 _BENCH: Final = (Part("bench", _SMOKES, "-kernel"), Part("bench-esp", _SMOKES, "kernel"))
 _BY_FILE: Final = "--dist loadfile --no-loadscope-reorder"
 _WITHOUT_LABS: Final = [
-    Part("costly", _COSTLY_UNITS, _PLAIN_UNITS, labs=0, niceness=4, options=_PATIENT),
+    Part("raft", _RAFT, _PLAIN_UNITS, labs=0, options=_PATIENT),  # it mostly waits
+    Part("costly", f"{_COSTLY_UNITS} -{_RAFT}", _PLAIN_UNITS, labs=0, niceness=4, options=_PATIENT),
     Part("extended", f"explore unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
     Part(
         "fuzz", f"bench faults/chaos fuzz faults/soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}", labs=0, niceness=4
