@@ -247,8 +247,11 @@ def accepted_calls(lab: Lab, old: Path, to: str, allowed: Mapping[str, set[str]]
 
 
 def test_certificate_probe_succeeds_with_valid_certificate(tmp_path: Path) -> None:
-    with running(managers=2, workers=0, hosts=["w2"], logs=tmp_path / "logs") as lab:
-        answers = accepted_calls(lab, copy_identity(lab, "m2", "manager", tmp_path), "m1", {})
+    with running(managers=3, workers=0, hosts=["w2"], logs=tmp_path / "logs") as lab:
+        valid, swarm = copy_identity(lab, "m2", "manager", tmp_path), Swarm(lab, "m1")
+        lab.kill("m2")  # or Raft would refuse the probe as its duplicate
+        eventually(lambda: nodes(swarm)["m2"]["ManagerStatus"] == "Unreachable", "m2 is unreachable")
+        answers = accepted_calls(lab, valid, "m1", {})
     assert answers["/swarmnet.api.v1.Control/ListNodes as an operator"].startswith("answered")
     assert answers["/grpc.health.v1.Health/Check"].startswith("answered")
     assert answers["raft"] == "welcome"
