@@ -171,6 +171,8 @@ _WITHOUT_LABS: Final = [
         "fuzz", f"bench faults/chaos fuzz faults/soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}", labs=0, niceness=4
     ),
 ]
+_LATER_DATAPATH: Final = "kernel/test_open_connections.py kernel/test_policy.py kernel/test_repair.py"
+"""These start when `e2e` ends, so that `datapath` does not finish alone."""
 _LABS: Final = [
     [
         Part(
@@ -179,9 +181,10 @@ _LABS: Final = [
             "kernel -tools",
         ),
         Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=3, options=_BY_FILE),
-        Part("datapath", f"attack faults/hitless kernel faults/kills {without(_NIGHTLY_E2E)}", "-kernel"),
+        Part("datapath", f"attack faults/hitless kernel faults/kills {without(_LATER_DATAPATH)}", "-kernel"),
         Part("programs", f"engine kv parity tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
         Part("root", "unit", "root -extended", options=_PATIENT),
+        Part("datapath-later", f"{_LATER_DATAPATH} {without(_NIGHTLY_E2E)}", "-kernel"),
     ],
     # A lab that is short of CPU time drops packets. Each of these two kernels uses one core.
     [
