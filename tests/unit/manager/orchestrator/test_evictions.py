@@ -90,6 +90,34 @@ def test_tasks_move_in_the_update_order(cause, replicas, order, parallelism, ext
     assert len(world.starts) == 2 * replicas
 
 
+@pytest.mark.parametrize(
+    ("cause", "replicas", "spec", "extremes"),
+    [
+        (drain, 7, {}, (6, 7)),
+        (drain, 8, {}, (6, 8)),
+        (drain, 12, {"parallelism": 2}, (9, 12)),
+        (drain, 12, {"parallelism": 4}, (8, 12)),
+        (drain, 12, {"order": START_FIRST}, (12, 15)),
+        (drain, 8, {"stateful": True}, (7, 8)),
+        (relabel, 8, {}, (6, 8)),
+        (shut_down, 8, {}, (6, 8)),
+        (constrain, 8, {}, (7, 8)),
+    ],
+)
+def test_quarter_of_a_stateless_service_moves_at_once(cause, replicas, spec, extremes):
+    cause(world := on_w1(replicas, **spec))
+    assert watch(world, 30) == extremes
+    assert world.running_on("app") == ["w2"] * replicas
+
+
+def test_drain_tries_a_new_spec_on_no_more_replicas_than_its_update():
+    world = on_w1(12)
+    world.hosts["w2"].starts_as = types.TASK_STATE_PREPARING
+    world.update("app")
+    drain(world)
+    assert watch(world, 5) == (11, 12)
+
+
 @pytest.mark.parametrize("cause", [drain, constrain])
 def test_last_task_stays_even_if_it_has_just_started(cause):
     world = on_w1(2, parallelism=0)

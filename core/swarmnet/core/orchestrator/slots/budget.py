@@ -6,7 +6,8 @@ Both draw on the same census, so each counts the slots that the other has taken.
     last task      a stop-first move leaves one task serving
     quorum         a stateful task stops only while fewer than `parallelism` other slots are down
 
-A drained node's stateful tasks exceed the quorum's limit together if no other slot is down (pacing.py).
+A drained node's stateful tasks exceed the quorum's limit together if no other slot is down, and a quarter
+of a stateless service may move at once, whatever its parallelism (pacing.py).
 """
 
 import math
