@@ -16,6 +16,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 
 INTERVAL_S = 0.1
@@ -74,7 +75,7 @@ def open_log(file: str) -> int:
     return log
 
 
-def reuse_connection(host: str, port: int, switch: str, numbers: itertools.count[int], log: int) -> None:
+def reuse_connection(host: str, port: int, switch: str, numbers: Iterator[int], log: int) -> None:
     """Send requests over one connection, and open another only after a request has failed."""
     connection = None
     while True:
