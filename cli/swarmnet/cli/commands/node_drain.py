@@ -58,7 +58,7 @@ class Drain:
         view = manager.UpdateNode(request)
         echo_warnings(view.warnings)
         self._add_nodes([view.node])
-        follow(manager, self, sys.stderr, _STABLE_S)
+        follow(manager, self, sys.stderr, self._unproven_s)
         echo_warnings(self._outages())
         if failed := [line for move, line in self._moves() if move is _Move.FAILED]:
             undo = f"swarmnet node update --availability active {shlex.quote(request.ref)}"
@@ -66,14 +66,15 @@ class Drain:
                 echo(line, err=True)
         return not failed
 
+    def _unproven_s(self) -> float:
+        return _STABLE_S if any(map(_gets_replacement, self._leaving.values())) else 0
+
     def _outages(self) -> list[str]:
         """Name each replicated service that the drain has left without a running task, and the cure."""
         by_service = defaultdict[str, list[types.Task]](list)
         for (service_id, _), tasks in self._tasks.items():
             by_service[service_id] += tasks.values()
-        moved = {
-            task.service_id: task for task in self._leaving.values() if task.slot and not is_job(task.spec)
-        }
+        moved = {task.service_id: task for task in self._leaving.values() if _gets_replacement(task)}
         outages = []
         for service_id, first in moved.items():
             wanted = filter(is_wanted, by_service[service_id])
@@ -135,9 +136,7 @@ class Drain:
     def _progress(self, key: _Key) -> tuple[_Move, str]:
         first, tasks = self._leaving[key], list(self._tasks[key].values())
         later = _newer_than(first, tasks)
-        move, text = (
-            _replacement(later, self._cut_off) if first.slot and not is_job(first.spec) else (_Move.DONE, "")
-        )
+        move, text = _replacement(later, self._cut_off) if _gets_replacement(first) else (_Move.DONE, "")
         if (here := next(filter(self._is_here, tasks), None)) is None:
             if first.service_id in self._stateful and self._node.drained_by_force:
                 return move, "; ".join(filter(None, ["may still be shutting down", text]))
@@ -152,6 +151,10 @@ class Drain:
         return _Move.UNDER_WAY, "; ".join(
             filter(None, ["still serving" if is_wanted(here) else "stopping", text])
         )
+
+
+def _gets_replacement(task: types.Task) -> bool:
+    return bool(task.slot) and not is_job(task.spec)
 
 
 def _newer_than(first: types.Task, tasks: Iterable[types.Task]) -> list[types.Task]:

@@ -2129,6 +2129,7 @@ class ServiceView(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     STATEFUL_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
+    READ_AT_FIELD_NUMBER: _builtins.int
     desired: _builtins.int
     """the number of tasks that should be running now"""
     running: _builtins.int
@@ -2176,6 +2177,10 @@ class ServiceView(_message.Message):
     def health(self) -> Global___ServiceHealth:
         """since 0.9.0"""
 
+    @_builtins.property
+    def read_at(self) -> _timestamp_pb2.Timestamp:
+        """only from GetService: the manager's time, for the ages of tasks. Since 0.9.0"""
+
     def __init__(
         self,
         *,
@@ -2193,10 +2198,11 @@ class ServiceView(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         stateful: _builtins.bool = ...,
         health: Global___ServiceHealth | None = ...,
+        read_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health", "service", b"service"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health", "read_at", b"read_at", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "health", b"health", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "running", b"running", "service", b"service", "stale_readers", b"stale_readers", "stateful", b"stateful", "volume_waits", b"volume_waits", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_changes", b"access_changes", "completed", b"completed", "desired", b"desired", "health", b"health", "hints", b"hints", "left_behind", b"left_behind", "network_hints", b"network_hints", "read_at", b"read_at", "running", b"running", "service", b"service", "stale_readers", b"stale_readers", "stateful", b"stateful", "volume_waits", b"volume_waits", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

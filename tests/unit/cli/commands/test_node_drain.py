@@ -1,5 +1,7 @@
 """`swarmnet node update --availability drain --wait`."""
 
+from unittest.mock import Mock
+
 import pytest
 from tests.unit.fake_swarm import make_host
 from tests.unit.local_raft import node
@@ -133,3 +135,13 @@ def test_wait_names_a_service_left_without_a_task_and_the_cure(host, state, spec
         host.fake.events.put(control.WatchEvent(index=1, task=each))
     warnings = [line for line in host.swarmnet(*DRAIN).err.splitlines() if "web has no running task" in line]
     assert [f"`swarmnet {cure}`" in line for line in warnings] == [True] * (not has_other_replica)
+
+
+@pytest.mark.parametrize(("slot", "sleeps_s"), [(1, [1]), (0, [])])
+def test_wait_sleeps_only_for_a_replacement(host, monkeypatch, slot, sleeps_s):
+    slept_s, running, stopped = [], task(1, RUNNING), task(1, SHUTDOWN)
+    monkeypatch.setattr(node_drain, "_STABLE_S", 1)
+    monkeypatch.setattr("swarmnet.cli.commands.progress.time", Mock(sleep=slept_s.append))
+    running.slot = stopped.slot = slot
+    host.fake.answers["ListTasks"] = [control.ListTasksResponse(tasks=[each]) for each in (running, stopped)]
+    assert (host.swarmnet(*DRAIN).status, slept_s) == (0, sleeps_s)

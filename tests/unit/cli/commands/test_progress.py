@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
+from unittest.mock import Mock
 
 import pytest
 from tests.unit.fake_swarm import BREAK, FakeSwarm, Host, make_host
@@ -16,6 +17,7 @@ from swarmnet.cli.commands.progress import Screen
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.core.compat.wording import TASK_RESTART_DELAY
 from swarmnet.core.errors import FailedPrecondition, Unavailable
+from swarmnet.core.text.timestamps import stamp
 
 SERVICE_ID = "s" * 25
 UPDATED, REMOVED = control.WatchEvent.UPDATED, control.WatchEvent.REMOVED
@@ -193,6 +195,55 @@ RUNNING, FAILED = types.TASK_STATE_RUNNING, types.TASK_STATE_FAILED
 )  # fmt: skip
 def test_convergence_condition(replicas: int, tasks: list[types.Task], done: bool) -> None:
     assert _Loaded(_view(replicas), tasks).done() is done
+
+
+def _started(slot: int, at_s: float, state: types.TaskState.ValueType = RUNNING) -> types.Task:
+    task = _task(f"t{slot}", slot, state)
+    task.started_at.CopyFrom(stamp(at_s))
+    return task
+
+
+@pytest.mark.parametrize(
+    ("mode", "read_at_s", "read", "watched", "wait_s"),
+    [
+        ("replicated", 100, [_started(1, 10), _started(2, 99)], [], 0),
+        ("replicated", 100, [_started(1, 10), _started(2, 99.75)], [], 0.75),
+        ("replicated", 100, [_started(1, 500)], [], 1),  # the clock was set back
+        ("replicated", 100, [_started(1, 10)], [_started(2, 20)], 1),  # the leader's clock is behind
+        ("replicated", 100, [_started(1, 10, types.TASK_STATE_PREPARING)], [_started(1, 20)], 1),
+        ("replicated", 0, [_started(1, 10)], [], 1),  # a manager of 0.8.0
+        ("replicated", 100, [], [], 0),
+        ("replicated_job", 100, [], [_started(1, 100, types.TASK_STATE_COMPLETE)], 0),
+        ("global", 100, [_started(0, 10)], [], 0),
+        ("global", 100, [], [], 1),
+        ("global_job", 100, [], [], 1),
+    ],
+)
+def test_only_new_tasks_are_waited_for(
+    mode: str, read_at_s: float, read: list[types.Task], watched: list[types.Task], wait_s: float
+) -> None:
+    slots = {each.slot for each in (*read, *watched)}
+    view = _view(len(slots), types.ServiceMode.Value(f"SERVICE_MODE_{mode.upper()}"))
+    view.read_at.CopyFrom(stamp(read_at_s))
+    convergence = _Loaded(view, read)
+    for task in watched:
+        convergence.apply_event(_event(task))
+    assert (convergence.done(), convergence.unproven_s(1)) == (True, wait_s)
+
+
+@pytest.mark.parametrize(("started_at_s", "status", "sleeps_s"), [(10, 0, []), (99.75, 1, [0.75])])
+def test_scale_reads_a_new_task_again_and_notices_its_crash(
+    host: Host, monkeypatch: pytest.MonkeyPatch, started_at_s: float, status: int, sleeps_s: list[float]
+) -> None:
+    slept_s = list[float]()
+    monkeypatch.setattr("swarmnet.cli.commands.service.command.STABLE_S", 1)
+    monkeypatch.setattr("swarmnet.cli.commands.progress.time", Mock(sleep=slept_s.append))
+    fake = _with_service(host, 1, _started(1, started_at_s))
+    (view,) = fake.answers["ScaleService"] = fake.answers["GetService"]
+    view.read_at.FromSeconds(100)
+    view.service.spec.restart.condition = types.RESTART_CONDITION_NONE
+    fake.answers["ListTasks"].append(control.ListTasksResponse(tasks=[_started(1, started_at_s, FAILED)]))
+    assert (host.swarmnet("service", "scale", "web=1").status, slept_s) == (status, sleeps_s)
 
 
 def test_crash_looping_task_shows_the_previous_error() -> None:

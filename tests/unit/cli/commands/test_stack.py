@@ -283,6 +283,24 @@ def test_deploy_does_not_take_a_run_of_a_crash_loop_for_success(
     assert reads == []
 
 
+@pytest.mark.parametrize(
+    ("started_at_s", "sleeps_s"), [({"web": 10, "db": 20}, []), ({"web": 10, "db": 100}, [1])]
+)
+def test_deploy_waits_only_for_its_newest_task(
+    monkeypatch: pytest.MonkeyPatch, started_at_s: dict[str, int], sleeps_s: list[float]
+) -> None:
+    def load(self: Convergence, manager: object) -> None:
+        task = types.Task(slot=1, started_at={"seconds": started_at_s[self.service_id]})
+        task.state = task.desired_state = types.TASK_STATE_RUNNING
+        self.take(control.ServiceView(service={"spec": {"replicas": 1}}, read_at={"seconds": 100}), [task])
+
+    slept_s = list[float]()
+    monkeypatch.setattr(Convergence, "load", load)
+    monkeypatch.setattr("swarmnet.cli.commands.progress.time", Mock(sleep=slept_s.append))
+    wait_for_stack(Mock(), "shop", {name: Convergence(name) for name in started_at_s}, quiet=True)
+    assert slept_s == sleeps_s
+
+
 def test_stack_config_output_is_idempotent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TIME", "7$")
     path = host.run_dir / "stack.yml"

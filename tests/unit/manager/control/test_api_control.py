@@ -237,6 +237,7 @@ async def test_a_service_is_stored_with_ids_and_defaults(api: Control) -> None:
     assert list(kept.networks) == ["net-front"]
     assert (kept.restart.delay.seconds, kept.stop_grace_period.seconds) == (5, 10)
     assert (view.desired, view.running, view.service.spec_version) == (3, 0, 1)
+    assert view.read_at.ToNanoseconds() >= view.service.meta.created_at.ToNanoseconds() > 0
 
 
 async def test_scaling_changes_the_replicas_only(api: Control) -> None:
