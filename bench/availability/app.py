@@ -5,6 +5,7 @@ client HOST PORT SWITCH LOG   starts ten requests a second while the file SWITCH
 
 For each request, the server first prints a line if $VERBOSE is set, and creates the file $CACHE if that is.
 While SWITCH.pool exists, the client sends as many requests over open connections, and logs them in LOG.pool.
+While SWITCH.cached exists, it uses the address that HOST last had, without a lookup.
 If $FIRST_ADDRESS is set, a request tries only the first address of HOST.
 """
 
@@ -29,6 +30,7 @@ _TIMEOUT_S = 3.0
 _POOL_TIMEOUT_S = 120.0
 """Far beyond every target. It only lets the benchmark end if a connection hangs."""
 _LINE = b"x" * 16000 + b"\n"
+_last_addresses: dict[str, str] = {}
 
 
 def serve(port: int, name: str) -> None:
@@ -57,6 +59,7 @@ def request(host: str, port: int, number: int, began: float, log: int) -> None:
     try:
         address = socket.gethostbyname(host) if "FIRST_ADDRESS" in os.environ else host
         with socket.create_connection((address, port), _TIMEOUT_S) as connection:
+            _last_addresses[host] = connection.getpeername()[0]
             connection.sendall(b"?")
             server = connection.recv(100).decode()
         error = "" if server else "closed without an answer"
@@ -105,7 +108,10 @@ def send_requests(host: str, port: int, switch: str, file: str) -> None:
         threading.Thread(target=reuse_connection, args=pool).start()
     while True:
         if os.access(switch, os.F_OK):
-            threading.Thread(target=request, args=(host, port, next(numbers), time.monotonic(), log)).start()
+            server = _last_addresses[host] if os.access(f"{switch}.cached", os.F_OK) else host
+            threading.Thread(
+                target=request, args=(server, port, next(numbers), time.monotonic(), log)
+            ).start()
         time.sleep(INTERVAL_S - time.monotonic() % INTERVAL_S)
 
 

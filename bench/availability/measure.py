@@ -23,6 +23,9 @@ and is then upgraded. The others share a second lab, with small disks and only t
     mount       the only replica hangs on a mount, and cannot be killed
     leader      the disk of the leader of three stalls
     loss        a worker loses 30% of its packets
+    restarting  two replicas get a rolling update while the clients' worker restarts
+    stall       the clients' worker is frozen during updates, a scale-down, a drain and a shutdown
+    dead        four replicas are updated twice beside a host that has lost power, and is not yet down
 
 A third lab repeats `restart`, `drain`, `rollout` and `reboot` on busy hosts, with the same targets. Busy labs
 run last and one at a time, because all labs on one kernel share its conntrack hash table.

@@ -10,7 +10,7 @@ import math
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,12 +18,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.availability.app import INTERVAL_S
-from bench.availability.stage import CLIENTS, POOLS, WORKERS, Stage, Window, count_failures, note
+from bench.availability.stage import CLIENTS, POOLS, WORKERS, Stage, Window, count_failures, note, wait_until
 from tests.faults.hitless.swarm import Swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab.instance import STATE_DIR
+from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_HEARTBEAT_PERIOD_S
 from swarmnet.lab import Lab
 
 DISKS: Final = ("m1", "w2", "outside")
@@ -40,6 +41,10 @@ _EARLIEST_SIGKILL_S: Final = 3 * 2 + 2 * 2 + 2
 """Three timeouts, the intervals between them, and the grace period."""
 _ONE_CHECK_REQUESTS: Final = round(1 / INTERVAL_S)
 """A new task is checked once a second, so two equal updates can differ by this many requests."""
+_LONG_STALL_S, _SHORT_STALL_S = 10, 6
+_RESTART_S: Final = 6
+_ONE_WAIT_S: Final = 15
+_PAIR: Final = ("m1", "w2")
 
 
 class Figure(NamedTuple):
@@ -196,9 +201,113 @@ def lose_packets(stage: Stage) -> Iterator[Figure]:
         stage.lab.heal()
 
 
-def _failures(case: str, window: Window) -> Iterator[Figure]:
+def stall_clients_worker(stage: Stage) -> Iterator[Figure]:
+    """Do each kind of planned work while w1's kernel keeps balancing, and its worker is frozen."""
+
+    def measure(
+        work: str, act: Callable[[], None], stall_s: int, hosts: Sequence[str] = _PAIR, options: str = ""
+    ) -> Iterator[Figure]:
+        with _serving_elsewhere(stage, hosts, options), stage.counting() as window:
+            stage.lab.pause("w1")
+            with _doing_later(stage, stall_s, lambda: stage.lab.resume("w1")):
+                act()
+            stage.wait_for_answers(len(_PAIR))
+        return _failures(f"{work} beside a worker stalled for {stall_s} s", window, at_most=0)
+
+    def drain() -> None:
+        stage.set_availability(["w2"], types.AVAILABILITY_DRAIN)
+        wait_until(lambda: stage.placement() == ["m1", "m1"], "the task has left w2")
+        stage.set_availability(["w2"], types.AVAILABILITY_ACTIVE)
+
+    def reboot() -> None:
+        stage.lab.shutdown("w2")
+        stage.lab.boot("w2")
+
+    with _slow_heartbeats(stage):
+        yield from measure("update", stage.replace_tasks, _LONG_STALL_S)
+        start_first = "--update-order start-first"
+        yield from measure("start-first update", stage.replace_tasks, _LONG_STALL_S, options=start_first)
+        yield from measure("scale-down", lambda: stage.scale(len(_PAIR)), _SHORT_STALL_S, 2 * _PAIR)
+        yield from measure("drain", drain, _SHORT_STALL_S)
+        yield from measure("shutdown", reboot, _LONG_STALL_S)
+
+
+def update_during_restart(stage: Stage) -> Iterator[Figure]:
+    with _serving_elsewhere(stage, _PAIR), stage.counting() as window:
+        stage.lab.stop("w1", keep_sockets=True)
+        with _doing_later(stage, _RESTART_S, lambda: stage.start("w1", "worker").wait_until_answering()):
+            stage.replace_tasks()
+        stage.wait_for_answers(len(_PAIR))
+    yield from _failures("update during a worker's restart", window, at_most=0)
+
+
+def update_beside_dead_host(stage: Stage) -> Iterator[Figure]:
+    """Update two tasks each on m1 and w1. w2 is their peer on `net`, and on the ingress network."""
+    hosts = 2 * ("m1", "w1")
+    resolution_s = len(hosts)  # each new task is checked once a second
+
+    def update() -> tuple[float, Window]:
+        stage.wait_for_answers(len(hosts))  # nothing waits for the peers of a task that had no clients
+        with stage.counting() as window:
+            start_s = time.monotonic()
+            stage.replace_tasks()
+            took_s = time.monotonic() - start_s
+        return round(took_s, 1), window
+
+    _ask(
+        stage, "service create -q --name bystander --network net --constraint node.hostname==w2 host sleep 1d"
+    )
+    wait_until(lambda: stage.swarm.running("bystander"), "the bystander runs")
+    options = f"--replicas {len(hosts)} --constraint node.hostname!=w2"
+    with _slow_heartbeats(stage), stage.serving(hosts, options):
+        usual_s, _ = update()
+        yield Figure("update without the dead host: takes", "s", usual_s)
+        stage.lab.power_off("w2")
+        for turn, wait_s in (("first", _ONE_WAIT_S), ("second", 0)):
+            case, (took_s, window) = f"{turn} update beside a dead host", update()
+            yield Figure(f"{case}: takes longer by", "s", round(took_s - usual_s, 1), wait_s + resolution_s)
+            yield from _failures(case, window, at_most=0)
+        if any(node.state == types.NODE_STATE_DOWN for node in stage.workers().values()):
+            sys.exit("the dead host was marked down before the updates had ended")
+        stage.lab.boot("w2")
+    _ask(stage, "service rm bystander")
+
+
+@contextmanager
+def _serving_elsewhere(stage: Stage, hosts: Sequence[str], options: str = "") -> Iterator[None]:
+    """Run the service on other hosts than the clients'."""
+    stage.wait_for_nodes()
+    options = f"--replicas {len(hosts)} --constraint node.hostname!=w1 {options}"
+    with stage.serving(hosts, options), stage.without_lookups():
+        yield
+
+
+@contextmanager
+def _slow_heartbeats(stage: Stage) -> Iterator[None]:
+    """Keep the managers from marking a silent worker down, after which nothing waits for it."""
+    stage.swarm.update(heartbeat_period=MAX_HEARTBEAT_PERIOD_S)
+    yield
+    stage.swarm.update(heartbeat_period=round(HEARTBEAT_PERIOD_S))
+    stage.wait_for_nodes()
+
+
+@contextmanager
+def _doing_later(stage: Stage, delay_s: float, act: Callable[[], None]) -> Iterator[None]:
+    """Call `act` that long after the block begins. The block does not end before that."""
+
+    def wait_and_act() -> None:
+        stage.observe(delay_s)
+        act()
+
+    with ThreadPoolExecutor(1) as pool:
+        acted = pool.submit(wait_and_act)
+        yield
+        acted.result()
+
+
+def _failures(case: str, window: Window, at_most: float | None = None) -> Iterator[Figure]:
     for client, requests in window.items():
-        yield Figure(f"{case}: failed, by {client}", "requests", count_failures(requests))
+        yield Figure(f"{case}: failed, by {client}", "requests", count_failures(requests), at_most)
 
 
 @contextmanager
@@ -261,6 +370,9 @@ SICK_EVENTS: Final[dict[str, Callable[[Stage], Iterator[Figure]]]] = {
     "mount": hang_mount,
     "leader": stall_leader,
     "loss": lose_packets,
+    "restarting": update_during_restart,
+    "stall": stall_clients_worker,
+    "dead": update_beside_dead_host,
 }
 
 

@@ -36,6 +36,7 @@ _KINDS: Final[dict[str, Kind]] = {"m": "manager", "w": "worker", "o": "bare"}
 _FOLDER: Final = Path("/run/availability")
 _SWITCH: Final = _FOLDER / "on"
 _POOL_SWITCH: Final = _FOLDER / "on.pool"
+_CACHE_SWITCH: Final = _FOLDER / "on.cached"
 _APP: Final = ("/usr/bin/python3", "-IS", "-c", Path(availability_app.__file__).read_text())
 LISTENS: Final = f"grep -q ':{8000:04X} 00000000:0000' /proc/net/tcp"
 _TIMEOUT_S: Final = 180.0
@@ -219,6 +220,14 @@ class Stage:
                 if each.error:
                     note(f"{client}: the request at {each.began_s:.1f} s failed: {each.error}")
 
+    @contextmanager
+    def without_lookups(self) -> Iterator[None]:
+        """Make the clients keep the service's address, because only a running worker answers lookups."""
+        _CACHE_SWITCH.touch()
+        self.wait_for_answers(len(self.placement()))
+        yield
+        _CACHE_SWITCH.unlink()
+
     def update_image(self, image: str) -> None:
         """Update the service's only task, and wait until the clients reach its successor."""
         self._swarmnet(f"service update -q --update-monitor 1s --image {image} web")
@@ -226,6 +235,10 @@ class Stage:
 
     def replace_tasks(self) -> None:
         self._swarmnet("service update -q --update-monitor 1s --force web")
+
+    def scale(self, replicas: int) -> None:
+        self._swarmnet(f"service scale -d web={replicas}")
+        wait_until(lambda: len(self.placement()) == replicas, f"the service has {replicas} tasks")
 
     def remove_image(self, image: str) -> None:
         self._swarmnet(f"image rm {image}")

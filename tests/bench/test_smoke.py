@@ -11,7 +11,7 @@ import pytest
 
 ROOT: Final = Path(__file__).parents[2]
 FIGURES: Final = {
-    "availability": 107,
+    "availability": 126,
     "balancer": 3,
     "busy": 11,
     "cli": 7,
