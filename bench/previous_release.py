@@ -3,16 +3,22 @@
 import argparse
 import os
 import re
+import shutil
 import subprocess
 import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
+
+from swarmnet.lab import Lab
 
 ROOT: Final = Path(__file__).parents[1]
 PREVIOUS: Final = "0.8.0"
 _SYNC: Final = "sync --frozen --quiet --compile-bytecode --all-extras"
 _AS_WHEEL: Final = "--dev --no-editable --reinstall-package swarmnet"
 """An editable installation would run the sources."""
+_HOLD: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; read -r line; true')
 
 
 def add_beside(parser: argparse.ArgumentParser, default: str = PREVIOUS) -> None:
@@ -64,3 +70,27 @@ def install_release(release: str, *, compiled: bool = False, python: str = sys.e
             [command.with_name("python"), "-m", "compileall", "-q", *folder.glob("*/swarmnet")], check=True
         )
     return command
+
+
+@contextmanager
+def lab_of(programs: Path, options: Sequence[str], logs: Path) -> Iterator[Lab]:
+    """Yield a new lab that the release in the directory `programs` has started. `logs` is emptied first."""
+    shutil.rmtree(logs, ignore_errors=True)
+    logs.mkdir(parents=True)
+    argv = [
+        str(programs / "swarmnet"),
+        "lab",
+        "run",
+        "--kernel=host",
+        *options,
+        f"--logs={logs}",
+        "--",
+        *_HOLD,
+    ]
+    with (
+        open(logs / "lab.txt", "w") as log,
+        subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True) as lab,
+    ):
+        if not (file := lab.stdout and lab.stdout.readline().strip()):
+            sys.exit(f"the lab did not start; see {log.name}")
+        yield Lab.load(file)

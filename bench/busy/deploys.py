@@ -11,7 +11,7 @@ from typing import Final
 from bench.busy import lookup_app
 from bench.busy.neighbours import OUTSIDE
 from bench.busy.scene import Plan, Scene, script, staged
-from bench.idle_worker.measure import cpu_s
+from bench.idle_worker.processes import cpu_s
 from bench.report import Target
 from tests.faults.hitless.swarm import eventually
 

@@ -6,7 +6,7 @@ from statistics import median
 from typing import Final
 
 from bench.busy.scene import USUAL_TASKS, Plan, staged
-from bench.idle_worker.measure import cpu_s
+from bench.idle_worker.processes import cpu_s
 from bench.report import Target
 from tests.faults.hitless.swarm import ExperimentError
 

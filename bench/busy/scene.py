@@ -2,8 +2,6 @@
 
 import json
 import shlex
-import shutil
-import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -14,8 +12,8 @@ from types import ModuleType
 from typing import Final, NamedTuple
 
 from bench.busy.neighbours import ENOUGH, OUTSIDE, Neighbours, Traffic, build_programs
-from bench.idle_worker.measure import cpu_s, daemon_pids
-from bench.previous_release import ROOT
+from bench.idle_worker.processes import cpu_s, daemon_pids
+from bench.previous_release import ROOT, lab_of
 from bench.report import Report
 from tests.e2e.labs import sandbox_namespace
 from tests.faults.hitless.swarm import ExperimentError, eventually
@@ -26,7 +24,6 @@ from swarmnet.lab import Lab
 USUAL_TASKS: Final = 20
 _CLIENTS: Final = "198.18.0.0/15"
 """The addresses that the outside host holds, to stand for many clients."""
-_HOLD: Final = ("sh", "-c", 'echo "$SWARMNET_LAB"; read -r line; true')
 _TIMEOUT_S: Final = 900.0
 _QUIET_S, _QUIET_CORES = 1.5, 0.08
 _STARVED_CORES: Final = 0.5
@@ -157,21 +154,14 @@ def script(module: ModuleType) -> str:
 @contextmanager
 def staged(plan: Plan, name: str, workers: int = 1) -> Iterator[Scene]:
     """Yield a new lab with the unencrypted networks `net` and `ingress`. The measured release starts it."""
-    logs = ROOT / "out/bench-busy" / name
-    shutil.rmtree(logs, ignore_errors=True)
-    logs.mkdir(parents=True)
-    argv = [str(plan.programs / "swarmnet"), "lab", "run", "--kernel=host", "--managers=1"]
-    argv += [f"--workers={workers}", f"--host={OUTSIDE}", f"--logs={logs}", "--", *_HOLD]
+    options = ["--managers=1", f"--workers={workers}", f"--host={OUTSIDE}"]
     with (
         TemporaryDirectory() as folder,
-        open(logs / "lab.txt", "w") as log,
-        subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True) as lab,
+        lab_of(plan.programs, options, ROOT / "out/bench-busy" / name) as lab,
     ):
         Path(folder).chmod(0o755)  # tasks of the host image do not run as root
         build_programs(Path(folder))
-        if not (file := lab.stdout and lab.stdout.readline().strip()):
-            raise ExperimentError(f"the lab did not start; see {log.name}")
-        scene = Scene(plan, Lab.load(file), Path(folder))
+        scene = Scene(plan, lab, Path(folder))
         scene.run(OUTSIDE, f"ip route add local {_CLIENTS} dev lo".split())
         scene.run("w1", f"ip route add {_CLIENTS} via {scene.outside}".split())
         scene.swarmnet("network create net")

@@ -1,28 +1,30 @@
-"""Benchmark of what a worker costs while nothing changes.
+"""Benchmark of what a worker costs while nothing changes on its host.
 
     python -m bench.idle_worker [--tasks 100]
-    python -m bench.idle_worker --only traffic [--workers 40] [--encrypted]
+    python -m bench.idle_worker --only traffic [--workers 40] [--encrypted] [--beside RELEASE]
 
 It measures the CPU time of a worker with sleeping tasks beside an empty one, the time for which the periodic
 check of the kernel delays changes, and the cost of a packet on a host that has loaded br_netfilter.
-`--only traffic` instead measures what a worker sends in a large lab, which needs 1 GiB for six workers.
+`--only traffic` instead measures what a worker sends in a large lab, and what a rolling update on another
+worker costs it. A second lab runs the previous release meanwhile. Each needs 1 GiB for six workers.
 """
 
 import logging
-import os
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import structlog
 from bench.datapath.traffic import datagrams, location, take_turns
-from bench.idle_worker.traffic import deploy, sent_bytes
+from bench.idle_worker.fleet import TARGET_WORKERS, measure_fleet
+from bench.idle_worker.processes import cpu_s, daemon_pids
+from bench.previous_release import add_beside
 from bench.report import Report, Target, new_parser, parse, reporting
-from tests.e2e.labs import PatientSwarm, Swarm
+from tests.e2e.labs import Swarm
 from tests.kernel.hosts import NETWORK, Host, Lab, desired, task_ip
 
 from swarmnet.core.network.datapath.balancing import VirtualIp
@@ -31,37 +33,7 @@ from swarmnet.lab import running
 from swarmnet.worker.network.reconciler import REPAIR_PERIOD_S
 
 _SETTLE_S: Final = 10.0
-_UNTIL_IDLE_S: Final = 45.0
-_CAPTURE_S: Final = 124.0
-"""One period of an idle path's full-size probes."""
-_TARGET_WORKERS, _TARGET_KB_PER_S = 40, 3.5
 _BR_NETFILTER: Final = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
-
-
-def daemon_pids(namespace: str) -> list[int]:
-    """Return root's processes in a network namespace, with their descendants. Tasks run as another user."""
-    inode, parents, found = os.stat(namespace).st_ino, {}, set()
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
-            if status["Uid"].split()[0] == "0":
-                parents[int(process.name)] = int(status["PPid"])
-                if (process / "ns/net").stat().st_ino == inode:
-                    found.add(int(process.name))
-    while children := {pid for pid, parent in parents.items() if parent in found} - found:
-        found |= children
-    return sorted(found)
-
-
-def cpu_s(pids: list[int]) -> float:
-    """Return the CPU time of the processes and of the children that they have reaped."""
-    total = 0.0
-    for pid in pids:
-        with suppress(OSError):
-            reaped = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15]
-            total += time.clock_gettime(~pid << 3 | 2)  # clock_getcpuclockid(3)
-            total += sum(map(int, reaped)) / os.sysconf("SC_CLK_TCK")
-    return total
 
 
 def measure_cpu(report: Report, folder: Path, tasks: int) -> None:
@@ -78,23 +50,6 @@ def measure_cpu(report: Report, folder: Path, tasks: int) -> None:
         full, empty = (1e3 * (cpu_s(pids) - was) / seconds for pids, was in zip(workers, before, strict=True))
     case, target = f"idle worker with {tasks} tasks, CPU", Target(2, of="ratio")
     report.figure(case, "ms/s", [full], target, peer=[empty], peer_name="no tasks")
-
-
-def measure_traffic(report: Report, folder: Path, workers: int, *, encrypted: bool) -> None:
-    """Capture what w1 sends, and take the CPU time of all workers meanwhile."""
-    with running(managers=1, workers=workers, logs=folder) as lab:
-        deploy(PatientSwarm(lab), workers, encrypted=encrypted)
-        time.sleep(report.wait_s(_UNTIL_IDLE_S))
-        namespaces = [lab.network_namespace(host) for host in lab.of_kind("worker")]
-        daemons = list(map(daemon_pids, namespaces))
-        before = list(map(cpu_s, daemons))
-        sent = sent_bytes(namespaces[0], seconds := report.wait_s(_CAPTURE_S))
-        cpu = [1e3 * (cpu_s(pids) - was) / seconds for pids, was in zip(daemons, before, strict=True)]
-    case = f"idle worker among {workers}, {'plain and encrypted' if encrypted else 'plain'} networks"
-    target = _TARGET_KB_PER_S if workers == _TARGET_WORKERS and not encrypted else None
-    kinds = {kind: round(count / seconds / 1e3, 3) for kind, count in sent.most_common()}
-    report.figure(f"{case}, sent", "kB/s", [sent.total() / seconds / 1e3], target, extra=kinds)
-    report.figure(f"{case}, CPU", "ms/s", cpu)
 
 
 def measure_check(report: Report, host: Host, tasks: int) -> None:
@@ -142,21 +97,22 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--tasks", type=int, default=100)
     parser.add_argument("--only", choices=("cpu", "kernel", "traffic"))
-    parser.add_argument("--workers", type=int, help=f"the size of the lab (default: {_TARGET_WORKERS})")
+    parser.add_argument("--workers", type=int, help=f"the size of the lab (default: {TARGET_WORKERS})")
     parser.add_argument("--encrypted", action="store_true", help="encrypt one network; needs ESP")
-    options = parse(parser, tasks=1)
+    add_beside(parser)
+    options = parse(parser, tasks=1, beside="")
     if options.only != "traffic" and (options.workers is not None or options.encrypted):
         parser.error("--workers and --encrypted need --only traffic")
-    if options.workers is not None and options.workers < 1:
-        parser.error("--workers must be at least 1")
+    if options.workers is not None and options.workers < 2:
+        parser.error("--workers must be at least 2")
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
     )
     with reporting("idle_worker", smoke=options.smoke) as report, tempfile.TemporaryDirectory() as folder:
         if options.only == "traffic":
-            workers = options.workers or (2 if options.smoke else _TARGET_WORKERS)
-            measure_traffic(report, Path(folder, "logs"), workers, encrypted=options.encrypted)
+            workers = options.workers or (2 if options.smoke else TARGET_WORKERS)
+            measure_fleet(report, workers, options.beside, encrypted=options.encrypted)
             return
         if options.only != "cpu":
             with closing(Lab(Path(folder))) as lab:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 import grpc
-from bench.idle_worker.measure import cpu_s, daemon_pids
+from bench.idle_worker.processes import cpu_s, daemon_pids
 from bench.report import Report, Target
 from tests.e2e.labs import Swarm, eventually, run_dir
 from tests.support.timeouts import TIMEOUT_S
