@@ -164,6 +164,7 @@ class Node:
                     lambda: None,
                     ping=skip,
                     state_since=lambda _: math.inf,
+                    adopted_run=lambda _: None,
                 ),
             ),
             self._reported,

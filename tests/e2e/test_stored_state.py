@@ -213,7 +213,8 @@ def restarted(swarm, killed):
     lab, task = swarm.lab, swarm.web[0]
     swarm.kill_task(task)
     eventually(lambda: "restarting task without a leader" in (lab.logs / "w1.log").read_text(), "it restarts")
-    eventually(lambda: swarm.reaches(*swarm.web), "the task runs")
+    # A ping would not do: the sandbox answers before the task has a process.
+    eventually(lambda: not swarm.as_task(task, ["test", "-e", "/run/secrets/password"]).returncode, "it runs")
     lab.kill("w1")
     lab.start("w1")
     return task

@@ -63,12 +63,13 @@ class Node:
         await self.tasks.close()
         await self.start_worker()
 
-    def start(self, script, grace_s=0, **options):
+    def start(self, script, grace_s=0, run_number=0, **options):
         mount = types.Mount(type=types.MOUNT_TYPE_BIND, source=str(self.flags), target="/run/flags")
         spec = TaskSpec(
             TASK, "web.1", "web", "web", self.image, ("sh", "-c", script), (), grace_s, self.namespace
         )
-        self.tasks.start(replace(spec, service_spec=types.ServiceSpec(mounts=[mount], **options)))
+        service_spec = types.ServiceSpec(mounts=[mount], **options)
+        self.tasks.start(replace(spec, service_spec=service_spec, run_number=run_number))
 
     async def run(self, script=UNTIL_TOLD, **options):
         self.start(script, **options)
@@ -207,11 +208,18 @@ async def test_worker_that_dies_during_a_restart_leaves_the_earlier_end(node, mo
         die = Mock(side_effect=asyncio.CancelledError)
         patch.setattr(ShimStarter, "_fork", die)
         patch.setattr(ContainerFactory, "_wait_for_holder", die)
-        node.start("true")
+        node.start("true", run_number=1)
         await until(lambda: die.called)
-    await node.restart_worker()
-    assert node.status == end
-    await node.run()
+    for _ in range(2):  # the first may have saved the end again
+        await node.restart_worker()
+        assert (node.status, node.tasks.adopted_run(TASK)) == (end, 0)
+    await node.run(run_number=1)
+    assert node.tasks.adopted_run(TASK) is None
+    await node.tasks.close()
+    (node.flags / "end").touch()
+    await until(lambda: not node.has_processes())
+    await node.start_worker()
+    assert (node.status.state, node.tasks.adopted_run(TASK)) == (types.TASK_STATE_COMPLETE, 1)
 
 
 async def test_next_worker_completes_a_stop(node, monkeypatch):

@@ -243,6 +243,7 @@ class SimWorker:
                     lambda: None,
                     ping=skip,
                     state_since=lambda _: math.inf,
+                    adopted_run=lambda _: None,
                 ),
             ),
             self._on_report,

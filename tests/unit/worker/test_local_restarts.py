@@ -28,6 +28,8 @@ from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 RUN_ONCE = [{"stateful": True}, {"addresses": [{"network": NET}]}]
 
 MOUNT = {"source": "/srv", "target": "/data"}
+REJECTION = {"state": types.TASK_STATE_REJECTED}
+HOST_FAULT = {**REJECTION, "host_fault": True}
 BECAUSE = "not restarted, because"
 BY_CONDITION = f"{BECAUSE} its --restart-condition does not allow it"
 WITHOUT_FILES = f"{BECAUSE} this worker no longer has its secrets or configs"
@@ -41,6 +43,7 @@ class Worker:
         self.bench, self.folder, self.now = Bench(folder / "endpoints.json"), folder / "histories", 1e9
         self.tasks, self.woken = self.bench.tasks, asyncio.Event()
         self.tasks.has_exited = lambda _: False
+        self.adopted, self.adopted_run = None, 0
         self.storage = asyncio.get_running_loop().create_future()
         self._start_process()
 
@@ -51,7 +54,8 @@ class Worker:
             self._find_shared,
             self.woken.set,
             self.ping,
-            lambda _: self.now - self.lag_s,
+            state_since=lambda _: self.now - self.lag_s,
+            adopted_run=lambda id_: self.adopted_run if self.tasks.specs[id_] is self.adopted else None,
         )
         tasks = TaskReconciler(self.tasks, lambda: None, self.restarter)
         self.agent = Agent(
@@ -75,7 +79,10 @@ class Worker:
         await self.wait(0)
         await self.wait(0)  # a ping takes a turn of the event loop to start, and one to end
 
-    async def restart(self):
+    async def restart(self, finds_run=None):
+        """Start the next process, which adopts the latest run unless `finds_run` names an earlier one."""
+        self.adopted = self.tasks.specs[TASK]
+        self.adopted_run = self.adopted.run_number if finds_run is None else finds_run
         self._start_process()
         self.restarter.set_contact(Alone())
         self.agent.resume(self.assignment)
@@ -232,6 +239,60 @@ async def test_limit_covers_the_managers_attempts_and_survives_the_worker(worker
     assert "--restart-max-attempts 3" in worker.agent.own_tasks()[0].task.message
     await worker.connect()
     assert (worker.reported.state, worker.reported.local_restarts.count) == (FAILED, 2)
+
+
+async def die_during_restart(worker, *, is_launched):
+    """Crash the task, and end the worker once it has counted the restart. The next one finds an end."""
+    await worker.end()
+    end, number = worker.tasks.known[TASK], worker.tasks.specs[TASK].run_number
+    worker.now += 10
+    await worker.agent.reconcile(worker.now)
+    assert worker.restarter.restarts_of(TASK).count == number + 1
+    worker.tasks.known[TASK] = end
+    await worker.restart(finds_run=None if is_launched else number)
+
+
+@pytest.mark.parametrize("earlier", [0, 1])
+@pytest.mark.parametrize("is_launched", [False, True])
+async def test_worker_that_dies_during_a_restart_counts_each_end_once(worker, earlier, is_launched):
+    ends = earlier + 1 + is_launched
+    await worker.run_alone(restart={"max_attempts": ends})
+    for _ in range(earlier):
+        assert await worker.survives_crash()
+    await die_during_restart(worker, is_launched=is_launched)
+    assert await worker.wait(10)
+    await worker.connect()
+    assert worker.reported.local_restarts.count == ends
+
+
+async def test_leader_hears_of_no_restart_that_died_with_the_worker(worker):
+    await worker.run_alone()
+    await die_during_restart(worker, is_launched=False)
+    await worker.connect()
+    assert (worker.reported.state, worker.reported.local_restarts.count) == (FAILED, 0)
+
+
+@pytest.mark.parametrize(
+    ("seen", "found", "adopted_run", "count"),
+    [
+        pytest.param([], {"state": FAILED}, 0, 0, id="never launched"),
+        pytest.param([], {"state": FAILED}, 1, 1, id="ended without a worker"),
+        pytest.param([], {"state": PREPARING}, 0, 1, id="starting"),
+        pytest.param([], REJECTION, None, 1, id="rejected by this worker"),
+        pytest.param([{"state": RUNNING}], {"state": FAILED}, 0, 1, id="seen running"),
+        pytest.param([REJECTION], {"state": FAILED}, 0, 1, id="rejected without a trace"),
+        pytest.param([HOST_FAULT], {"state": FAILED}, 0, 0, id="host fault without a trace"),
+        pytest.param([HOST_FAULT], HOST_FAULT, 0, 1, id="host fault, which will not count"),
+    ],
+)
+def test_only_a_restart_without_an_outcome_is_taken_back(seen, found, adopted_run, count):
+    history = History(ended_at=1).restarted(types.Task(), TaskStatus(state=FAILED), 0)
+    for status in (TaskStatus(**each) for each in seen):
+        history = history.observe(status, 2)
+        if status.host_fault:
+            history = history.restarted(types.Task(), status, 0)
+    history = replace(history, was_reported=True).without_lost_restart(TaskStatus(**found), adopted_run)
+    assert (history.restarts.count, history.was_reported) == (count, True)
 
 
 async def test_attempts_outside_the_window_do_not_count(worker):

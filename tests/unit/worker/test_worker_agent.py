@@ -257,6 +257,7 @@ class Bench:
                     lambda: None,
                     ping=skip,
                     state_since=lambda _: math.inf,
+                    adopted_run=lambda _: None,
                 ),
             ),
             lambda statuses, keys: self.reports.put_nowait((dict(statuses), keys)),

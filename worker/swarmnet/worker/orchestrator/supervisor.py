@@ -49,8 +49,9 @@ _FAULT_TICKS: Final = 5
 _STEP_TICKS: Final = 120
 """The limit on a step of a start that takes a moment on a sound host."""
 
-Found = Callable[[Claim, TaskStatus, bool], None]
-"""The callback for an adopted task: its claim, its status, and whether a stop was recorded for it."""
+Found = Callable[[Claim, TaskStatus, bool, int], None]
+"""The callback for an adopted task: its claim, its status, whether a stop was recorded for it, and its
+`TaskSpec.run_number`. That is 0 for an end that was kept through a restart which never reached its launch."""
 Enter = Callable[[Phase], Coroutine[None, None, None]]
 
 
@@ -116,6 +117,7 @@ class Run:
     earlier: TaskStatus | None = None
     """The end of the previous run. The next worker process must find it until this run has started."""
     state_since: float = 0.0
+    adopted_number: int | None = None
     is_mesh: bool = False
     """True for the routing mesh's task, which no other node could take over."""
     step: str = ""
@@ -176,6 +178,10 @@ class Supervisor:
     def state_since(self, task_id: str) -> float:
         """Return the event loop's time at which a task was seen to start running, or to end."""
         return self._runs[task_id].state_since
+
+    def adopted_run(self, task_id: str) -> int | None:
+        """Return the number of the task's latest run, or None if this process has started that run."""
+        return self._runs[task_id].adopted_number
 
     def is_alive(self, task_id: str) -> bool:
         return task_id in self._runs and self._runs[task_id].life.phase is not Phase.ENDED
@@ -283,9 +289,13 @@ class Supervisor:
         run = self._runs[task_id] = Run(task_id, backend, claim, life, self._drive)
         return run
 
-    def _found(self, backend: Backend, claim: Claim, status: TaskStatus, was_stopped: bool) -> None:
+    def _found(
+        self, backend: Backend, claim: Claim, status: TaskStatus, was_stopped: bool, number: int
+    ) -> None:
         run = self._runs.get(status.task_id) or self._add(status.task_id, backend, claim, Phase.UNCONFIRMED)
         if run.backend is backend:
+            if run.life.phase <= Phase.FETCHING:  # a later phase ignores the adoption
+                run.adopted_number = number
             run.report(Goal.STOP if was_stopped else Goal.RUN)
             run.report(Adopted(status))
         else:  # its image was loaded while the engine was silent, so it has started again as a process

@@ -30,6 +30,7 @@ class Record:
     earlier: TaskStatus | None = None
     """The result of the previous run, which counts if this run's container never started."""
     was_stopped: bool = False
+    run_number: int = 0
 
 
 class Records:
@@ -57,6 +58,7 @@ class Records:
                     result,
                     earlier,
                     saved.get("stopped", False),
+                    saved.get("run_number", 0),
                 )
             except (OSError, ValueError, LookupError, TypeError, json_format.ParseError) as error:
                 log.warning("failed to read container record", file=str(path), error=str(error))
@@ -73,6 +75,7 @@ class Records:
             "result": record.result and json_format.MessageToDict(record.result),
             "earlier": record.earlier and json_format.MessageToDict(record.earlier),
             "stopped": record.was_stopped,
+            "run_number": record.run_number,
         }
         replace_file(self._folder / f"{task_id}.json", json.dumps(saved).encode())
 

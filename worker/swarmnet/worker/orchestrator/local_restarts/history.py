@@ -25,13 +25,25 @@ class History:
     """The number of consecutive earlier runs that could not start."""
     was_reported: bool = False
     """True once a leader may have heard of an end, and so may have replaced the task."""
+    before: History | None = None
+    """The history before the last counted restart, until that restart is seen to have had an outcome."""
+
+    def without_lost_restart(self, status: TaskStatus, adopted_run: int | None) -> History:
+        """Take back a restart that a worker counted, but died before carrying out.
+
+        The next worker finds the end of an earlier run then, which must not count a second time.
+        """
+        if self.before is None or adopted_run is None or not _is_own_end(status):
+            return self
+        is_lost = adopted_run < self.restarts.count
+        return replace(self.before, was_reported=self.was_reported) if is_lost else self
 
     def observe(self, status: TaskStatus, now: float) -> History:
         """Return the history with the time of a run's start or end, or itself if neither is news."""
         if status.state == types.TASK_STATE_RUNNING and self.running_at is None:
-            return replace(self, running_at=now)
+            return replace(self, running_at=now, before=None)
         if status.state > types.TASK_STATE_RUNNING and self.ended_at is None:
-            return replace(self, ended_at=now)
+            return replace(self, ended_at=now, before=None if _is_own_end(status) else self.before)
         return self
 
     def due_at(self, task: types.Task) -> float:
@@ -54,6 +66,7 @@ class History:
             self.restarts if end.host_fault else counted,
             rejections=rejections,
             was_reported=self.was_reported,
+            before=self.before if end.host_fault else replace(self, before=None),
         )
 
     def obstacle(
@@ -81,3 +94,8 @@ class History:
         if any(each.id not in blob_ids for each in (*spec.secrets, *spec.configs)):
             return "this worker no longer has its secrets or configs"
         return ""
+
+
+def _is_own_end(status: TaskStatus) -> bool:
+    """Report whether a run has ended in a way that makes the next start count as a restart."""
+    return status.state > types.TASK_STATE_RUNNING and not status.host_fault

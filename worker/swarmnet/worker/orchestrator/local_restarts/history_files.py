@@ -4,6 +4,7 @@ import json
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import structlog
 from google.protobuf.message import DecodeError
@@ -23,7 +24,7 @@ class HistoryFiles:
         self._histories: dict[str, History] = {}
         for path in folder.glob("*.json") if folder is not None else ():
             with suppress(OSError, ValueError, LookupError, TypeError, DecodeError):
-                self._histories[path.stem] = _decode(path.read_bytes())
+                self._histories[path.stem] = _decode(json.loads(path.read_bytes()))
 
     def get(self, task_id: str) -> History | None:
         return self._histories.get(task_id)
@@ -52,19 +53,23 @@ class HistoryFiles:
 
 
 def _encode(history: History) -> bytes:
-    saved = {
+    return json.dumps(_fields(history)).encode()
+
+
+def _fields(history: History) -> dict[str, Any]:
+    return {
         "restarts": history.restarts.SerializeToString().hex(),
         "running_at": history.running_at,
         "ended_at": history.ended_at,
         "rejections": history.rejections,
         "was_reported": history.was_reported,
+        "before": history.before and _fields(history.before),
     }
-    return json.dumps(saved).encode()
 
 
-def _decode(data: bytes) -> History:
-    saved = json.loads(data)
+def _decode(saved: dict[str, Any]) -> History:
     restarts = types.LocalRestarts.FromString(bytes.fromhex(saved["restarts"]))
+    before = _decode(saved["before"]) if saved.get("before") else None  # 0.8.0 saved none
     return History(
-        restarts, saved["running_at"], saved["ended_at"], saved["rejections"], saved["was_reported"]
+        restarts, saved["running_at"], saved["ended_at"], saved["rejections"], saved["was_reported"], before
     )

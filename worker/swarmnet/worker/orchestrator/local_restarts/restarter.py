@@ -74,7 +74,7 @@ class Restarter:
 
     `find_shared` says why a task's storage forbids it. `wake` requests a reconciliation pass. `ping`
     returns once the session has proved to be alive. `state_since` dates a task's state, which a slow pass
-    sees late.
+    sees late. `adopted_run` says which run of a task the previous worker process has left.
     """
 
     def __init__(
@@ -83,10 +83,12 @@ class Restarter:
         find_shared: Callable[[types.Task], Coroutine[Any, Any, str]],
         wake: Callable[[], None],
         ping: Callable[[], Coroutine[Any, Any, None]],
+        *,
         state_since: Callable[[str], float],
+        adopted_run: Callable[[str], int | None],
     ) -> None:
         self._histories, self._find_shared, self._wake = histories, find_shared, wake
-        self._ping, self._state_since = ping, state_since
+        self._ping, self._state_since, self._adopted_run = ping, state_since, adopted_run
         self._contact: Contact = Refused()
         self._search_s = MIN_DELAY_S
         """How long to look for a leader. A new process needs longer than one that has just had a session."""
@@ -134,6 +136,7 @@ class Restarter:
         saved = self._histories.get(task_id)
         # Without a history, an earlier worker may have reported the end.
         history = saved or History(was_reported=not _is_running(status))
+        history = history.without_lost_restart(status, self._adopted_run(task_id))
         history = history.observe(status, min(situation.now, self._state_since(task_id)))
         if has_ended(status):
             record.state = decide(_end_of(record, status, history, assignment, situation.now), situation)
