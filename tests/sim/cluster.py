@@ -161,6 +161,7 @@ class Cluster:
         self.on_event: Callable[[Node, Event], None] = lambda node, event: node.events.append(
             (self.now, event)
         )
+        self.on_output: Callable[[Node, list[Event]], None] | None = None
         self._timing = timing
         self._seeds = seeds
         self._heap: list[tuple[float, int, Node | None, tuple[str, bytes] | Callable[[], None] | None]] = []
@@ -254,6 +255,8 @@ class Cluster:
         for request in out.syncs:
             self._sync(node, request)
         self._arm(node)
+        if self.on_output is not None:
+            self.on_output(node, out.events)
 
     def _arm(self, node: Node) -> None:
         wake_at = max(node.clock.when(node.core.next_deadline()), self.now)

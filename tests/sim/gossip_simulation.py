@@ -6,11 +6,13 @@ from functools import partial
 from typing import Final
 
 from tests.sim.cluster import NETWORK, Clock, Cluster, Node, signed
+from tests.sim.gossip_kernels import Kernels
 from tests.sim.gossip_wire import groups
 
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.gossip.members import State
 from swarmnet.core.network.gossip.outbox import EndpointsChanged, Event, MemberDown, MemberUp
+from swarmnet.core.network.gossip.receipts import RECEIPT_WAIT_S
 from swarmnet.core.network.gossip.timing import Timing
 
 TIMING: Final = Timing(dead_keep_s=4.0, tombstone_keep_s=2.0, cleanup_period_s=1.0, reconnect_period_s=2.0)
@@ -58,6 +60,8 @@ class Simulation:
         self._seen: dict[str, set[Endpoint]] = {name: set() for name in self._names}
         self._seen_removed: dict[str, set[Endpoint]] = {name: set() for name in self._names}
         self._returned: str | None = None
+        self._kernels = Kernels(self.cluster, seed, longest_pass_s=0.1)
+        self._departed: set[str] = set()
         self._choose_clocks()
 
     def run_to_end(self) -> Outcome:
@@ -77,7 +81,7 @@ class Simulation:
             if random.random() < 0.5:
                 self._change_peers()
             self.cluster.run(random.uniform(0.0, 0.6))
-        violation = self._check_recovery() or self._returned
+        violation = self._check_recovery() or self._returned or self._wrong_wait()
         return Outcome(self.seed, violation, self.cluster.sent, self.cluster.now, tuple(self.trace))
 
     # Faults
@@ -121,7 +125,10 @@ class Simulation:
         if name in self.cluster.peers:
             ips = [self._fresh_ip() for _ in range(self.cluster.random.choice([0, 1, 1, 2, 15]))]
             self._log(f"{name} has {len(ips)} endpoints")
+            withdrawn = self.cluster.nodes[name].published[:2]
             self.cluster.publish(name, *ips)
+            for endpoint, _ in withdrawn:
+                self._kernels.withdraw(name, endpoint)
 
     def _crash(self, name: str) -> None:
         self._saved[name] = self.cluster.nodes[name].core.versions(NETWORK)
@@ -157,10 +164,15 @@ class Simulation:
             if name not in peers:  # it has no task left that could remember an endpoint
                 self._seen[name], self._seen_removed[name] = set(), set()
             self.cluster.list_peers(name, peers)
+            if name not in peers:
+                self._kernels.backends.pop(name, None)
+                self._kernels.drains = [e for e in self._kernels.drains if e.node.name != name or e.ended_at]
+            self._kernels.wake(self.cluster.nodes[name])
 
     def _leave(self, name: str) -> None:
         self._log(f"{name} leaves")
         node = self.cluster.nodes[name]
+        self._departed.add(name)
         node.core.leave(node.clock.read(self.cluster.now))
         self.cluster.settle(node)
         self.cluster.run(0.3)
@@ -192,6 +204,19 @@ class Simulation:
             return "not all live nodes see the same members and endpoints"
         self._log("all agree")
         return self._leaks() or self._wrongly_dead() or self._drifted()
+
+    def _wrong_wait(self) -> str | None:
+        """Check that a withdrawal ends in time, and not while a peer that it may still await lacks it."""
+        for each in self._kernels.drains:
+            what = f"the withdrawal of {each.endpoint.ip} by {each.node.name}"
+            if each.ended_at is None and not self._kernels.is_on_network(each.node):
+                continue
+            if (each.ended_at or self.cluster.now) - each.began_at > RECEIPT_WAIT_S + 0.5:
+                return f"{what} took too long"
+            # No peer can be overdue before the first wait has passed.
+            if (misled := set(each.misled) - self._departed) and each.ended_at < 0.99 * RECEIPT_WAIT_S:
+                return f"{what} ended at {each.ended_at:.3f} s, before {', '.join(sorted(misled))} had it"
+        return None
 
     def _drifted(self) -> str | None:
         return None if self.cluster.converges(5.0) else "the nodes agreed and then diverged"

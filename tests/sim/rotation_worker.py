@@ -142,6 +142,18 @@ class SimGossip:
     def versions(self, network_id: str) -> Mapping[str, int]:
         return {}
 
+    def shown_versions(self, network_id: str) -> Mapping[str, int]:
+        return {}
+
+    def await_first_rows(self, network_id: str, excused: object) -> float:
+        return 0.0
+
+    def await_receipts(self, network_id: str, wanted: object, excused: object) -> dict:
+        return {}
+
+    def offer_receipts(self, applied: object, finish_changes: object) -> None:
+        pass
+
     def members(self) -> tuple[Rumor, ...]:
         return ()
 

@@ -36,9 +36,8 @@ DOWN_S = limits.HEARTBEAT_PERIOD_S * limits.HEARTBEATS_MISSED_DOWN
 RECONNECT_S = hang_noticed_s(NODE) + value("worker.session.stream.LONGEST_PAUSE_S")
 LEADER_TIMEOUT_S = value("manager.server.forward.LEADER_TIMEOUT_S")
 CALL_TIMEOUT_S = value("client.tries.TIMEOUT_S")
-DRAIN_S = max(
-    value(f"worker.orchestrator.reconciler.{each}DRAIN_S") for each in ("", "CLIENTS_", "SUPERSEDED_")
-)
+DRAIN_S = max(value(f"worker.network.withdrawals.{each}GRACE_S") for each in ("", "SUPERSEDED_"))
+RECEIPT_WAIT_S = value("core.network.gossip.receipts.RECEIPT_WAIT_S")
 TASK_STOP_S = DRAIN_S + limits.STOP_GRACE_PERIOD_S
 
 ASCENDING = {
@@ -190,10 +189,18 @@ ASCENDING = {
         TASK_STOP_S,
         value("worker.network.remote_endpoints.LINGER_S"),
     ),
-    "a network's removal waits for its last task": (TASK_STOP_S, limits.NETWORK_REMOVAL_TIMEOUT_S),
+    "a network's removal waits for its last task": (
+        RECEIPT_WAIT_S + TASK_STOP_S,
+        limits.NETWORK_REMOVAL_TIMEOUT_S,
+    ),
     "a worker waits until a task is drained and killed": (
-        DRAIN_S + value("worker.orchestrator.process.shims.KILL_TIMEOUT_S"),
+        RECEIPT_WAIT_S + DRAIN_S + value("worker.orchestrator.process.shims.KILL_TIMEOUT_S"),
         value("worker.common.agent._STOP_TIMEOUT_S"),
+    ),
+    "a container's attachment outlasts the wait for its network's peers": (
+        value("core.network.gossip.first_rows.FIRST_ROWS_WAIT_S"),
+        RECEIPT_WAIT_S,
+        value("worker.attach.attacher._SOURCE_S"),
     ),
     "a departure is announced across an election": (
         2 * RAFT.election_max_s,

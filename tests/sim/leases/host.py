@@ -117,7 +117,7 @@ class Worker:
                     if e.id in inodes and e.endpoints[0].signature
                 }
             )
-            ready = SandboxStatus(Path(), "", True, False, {}, frozenset({NETWORK.meta.id}))
+            ready = SandboxStatus(Path(), "", True, {}, frozenset({NETWORK.meta.id}))
             status = NetworkStatus(dict.fromkeys(inodes, ready), dispatcher.KeyReport(), "")
             for id_, each in self.attacher.end_pass(status).items():
                 if (

@@ -28,12 +28,16 @@ class SkippingSelector(selectors.SelectSelector):
         return []
 
 
-def duration_of(depart, tasks_at, *, session_until=999, alone=False):
+def duration_of(depart, tasks_at, *, session_until=999, alone=False, receipts_at=0):
     """Run a departure on a fake clock. The leader sends each list of `tasks_at` at its time."""
     clock = SkippingSelector()
     loop = asyncio.SelectorEventLoop(clock)
     loop.time = lambda: clock.now
-    departure = Departure(lambda: None, lambda: asyncio.sleep(0), lambda: clock.now < session_until)
+    departure = Departure(
+        lambda: None,
+        lambda: asyncio.sleep(max(receipts_at - clock.now, 0)),
+        lambda: clock.now < session_until,
+    )
 
     def assign(tasks):
         assignment = assigned(*tasks)
@@ -55,10 +59,12 @@ def duration_of(depart, tasks_at, *, session_until=999, alone=False):
     [
         pytest.param({}, {"alone": True}, 0, id="single host"),
         pytest.param({0.1: [STAYS]}, {}, 2, id="nothing moves"),
+        pytest.param({0.1: [STAYS]}, {"receipts_at": 10}, 12, id="a peer stalls"),
+        pytest.param({0.1: [STAYS]}, {"receipts_at": 999}, 19, id="this worker's pass hangs"),
         pytest.param({}, {"session_until": 0}, 7, id="no manager"),
         pytest.param({3: [STAYS], 4: [EVICTED], 8: [STOPPING], 12: []}, {}, 14, id="slow leader"),
         pytest.param({1: [EVICTED], 6: [STAYS]}, {}, 8, id="eviction is cancelled"),
-        pytest.param({1: [EVICTED]}, {}, 32, id="no replacement starts"),
+        pytest.param({1: [EVICTED]}, {}, 35, id="no replacement starts"),
         pytest.param({1: [EVICTED]}, {"session_until": 4}, 11, id="leader is lost"),
     ],
 )

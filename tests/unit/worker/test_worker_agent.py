@@ -30,12 +30,12 @@ from swarmnet.worker.common import agent as agent_module
 from swarmnet.worker.common.agent import Agent
 from swarmnet.worker.common.assignment import split_assignment
 from swarmnet.worker.network import reconciler as network_module
-from swarmnet.worker.network import remote_endpoints
+from swarmnet.worker.network import remote_endpoints, withdrawals
 from swarmnet.worker.network.keys.scopes import key_report
+from swarmnet.worker.network.nat.clients import Clients
 from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.network.remote_endpoints import RESET_DELAY_S
 from swarmnet.worker.network.report import NetworkReport, Report
-from swarmnet.worker.orchestrator import reconciler as tasks_module
 from swarmnet.worker.orchestrator.local_restarts.history_files import HistoryFiles
 from swarmnet.worker.orchestrator.local_restarts.restarter import Restarter
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
@@ -60,7 +60,7 @@ class Kernel:
         self.conflicts = ""
         self.rollback = 0
         self.leftovers: frozenset[str] = frozenset()
-        self.with_clients: set[str] = set()
+        self.clients: dict[str, Clients] = {}
 
     async def finish_changes(self) -> bool:
         return True
@@ -83,8 +83,8 @@ class Kernel:
         self.rollback, before = max(number, self.rollback), self.rollback
         return number > before
 
-    async def run_in_sandbox(self, sandbox_id: str, work: object) -> bool:
-        return sandbox_id in self.with_clients
+    async def run_in_sandbox(self, sandbox_id: str, work: object) -> Clients:
+        return self.clients.get(sandbox_id, Clients.NONE)
 
     def network_namespace(self, network_id: str) -> Path:
         return Path("/nonexistent", network_id)
@@ -126,6 +126,25 @@ class Gossip:
     seeds: list[tuple[str, str]] = field(default_factory=list)
     key: tuple[bytes, ...] = ()
     vouched: list[tuple[bytes, Mapping[str, bytes]]] = field(default_factory=list)
+    behind: tuple[str, ...] = ()
+    """The peers that give no receipt."""
+    wanted: dict[str, set] = field(default_factory=dict)
+    offered: Mapping[str, object] = field(default_factory=dict)
+    rows_awaited_until: float = 0.0
+
+    def shown_versions(self, network_id: str) -> Mapping[str, int]:
+        return self.remote_versions
+
+    def await_first_rows(self, network_id: str, excused) -> float:
+        return self.rows_awaited_until
+
+    def await_receipts(self, network_id: str, wanted, excused) -> dict:
+        self.wanted[network_id] = set(wanted)
+        late = tuple(each for each in self.behind if each not in excused)
+        return dict.fromkeys(wanted, late) if late else {}
+
+    def offer_receipts(self, applied, finish_changes) -> None:
+        self.offered = applied
 
     def set_endpoint_key(self, *public: bytes) -> None:
         self.key = public
@@ -697,7 +716,7 @@ async def test_drain_period_that_ends_during_a_pass_triggers_the_next(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a slow pass, the next one must not wait for the periodic repair."""
-    monkeypatch.setattr(tasks_module, "DRAIN_S", 0.001)
+    monkeypatch.setattr(withdrawals, "SETTLE_S", 0.001)
     monkeypatch.setattr(network_module, "REPAIR_PERIOD_S", 10 * TIMEOUT_S)
     await bench.after(assigned(task(NET)))
 
@@ -709,44 +728,11 @@ async def test_drain_period_that_ends_during_a_pass_triggers_the_next(
     await until(lambda: bench.tasks.stopped, every_s=0.001)
 
 
-async def test_task_drains_longer_only_if_its_clients_can_move(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tasks_module, "DRAIN_S", 0.001)
-    monkeypatch.setattr(tasks_module, "CLIENTS_DRAIN_S", 10 * TIMEOUT_S)
-    busy, idle, staying, last = "b" + TASK[1:], "i" + TASK[1:], "s" + TASK[1:], "l" * 25
-    bench.kernel.with_clients = {busy, last}
-    tasks = [task(NET, meta=types.Meta(id=each)) for each in (staying, busy, idle, last)]
-    await bench.after(assigned(*tasks))
-    for each in tasks[1:]:
-        each.task.desired_state = types.TASK_STATE_SHUTDOWN
-    bench.agent.assign(assigned(*tasks))
-    async with asyncio.timeout(TIMEOUT_S):
-        while last not in bench.tasks.stopped:
-            await bench.reports.get()
-    assert set(bench.tasks.stopped) == {idle, last}
-
-
-async def test_superseded_task_has_a_longer_drain_period(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tasks_module, "DRAIN_S", 0.001)
-    monkeypatch.setattr(tasks_module, "SUPERSEDED_DRAIN_S", 10 * TIMEOUT_S)
-    other = "o" * 25
-    both = [task(NET, superseded=True), task(NET, meta=types.Meta(id=other))]
-    await bench.after(assigned(*both))
-    for assigned_task in both:
-        assigned_task.task.desired_state = types.TASK_STATE_SHUTDOWN
-    bench.agent.assign(assigned(*both))
-    await until(lambda: bench.tasks.stopped, every_s=0.001)
-    assert bench.tasks.stopped == [other]
-
-
 @pytest.mark.parametrize("superseded", [True, False])
 async def test_superseded_task_stays_a_backend_until_its_replacement_is_known(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, superseded: bool
 ) -> None:
-    monkeypatch.setattr(tasks_module, "SUPERSEDED_DRAIN_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(withdrawals, "SUPERSEDED_GRACE_S", 10 * TIMEOUT_S)
     await bench.after(assigned(task(NET)))
     leaving = assigned(task(NET, desired_state=types.TASK_STATE_SHUTDOWN, superseded=superseded))
     leaving.networks[0].services.add(id="s" * 16 + TASK[-9:], name="web")

@@ -488,6 +488,7 @@ class TaskStatus(_message.Message):
     HOST_FAULT_FIELD_NUMBER: _builtins.int
     UNKILLABLE_FIELD_NUMBER: _builtins.int
     PREPARATION_FIELD_NUMBER: _builtins.int
+    AWAITED_NODES_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     state: _types_pb2.TaskState.ValueType
     message: _builtins.str
@@ -520,6 +521,10 @@ class TaskStatus(_message.Message):
     def preparation(self) -> _types_pb2.Preparation:
         """instead of `state`, in the answer to a PreparationRequest. Since 0.8.0"""
 
+    @_builtins.property
+    def awaited_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with RUNNING: it stops once these have withdrawn it; never stored. Since 0.9.0"""
+
     def __init__(
         self,
         *,
@@ -538,10 +543,11 @@ class TaskStatus(_message.Message):
         host_fault: _builtins.bool = ...,
         unkillable: _builtins.bool = ...,
         preparation: _types_pb2.Preparation | None = ...,
+        awaited_nodes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["local_restarts", b"local_restarts", "preparation", b"preparation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_fault", b"host_fault", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "local_restarts", b"local_restarts", "message", b"message", "network_incomplete", b"network_incomplete", "preparation", b"preparation", "reason", b"reason", "retained", b"retained", "state", b"state", "task_id", b"task_id", "unkillable", b"unkillable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited_nodes", b"awaited_nodes", "container_id", b"container_id", "exit_code", b"exit_code", "hint", b"hint", "host_fault", b"host_fault", "host_ports", b"host_ports", "host_restarted", b"host_restarted", "local_restarts", b"local_restarts", "message", b"message", "network_incomplete", b"network_incomplete", "preparation", b"preparation", "reason", b"reason", "retained", b"retained", "state", b"state", "task_id", b"task_id", "unkillable", b"unkillable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

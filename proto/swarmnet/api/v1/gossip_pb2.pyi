@@ -278,6 +278,8 @@ class Vector(_message.Message):
     TIMES_FIELD_NUMBER: _builtins.int
     ANSWER_FIELD_NUMBER: _builtins.int
     WHOLE_FIELD_NUMBER: _builtins.int
+    QUESTION_FIELD_NUMBER: _builtins.int
+    RECEIPT_FIELD_NUMBER: _builtins.int
     answer: _builtins.bool
     """asks the receiver to reply with a vector of the rows that it lacks"""
     whole: _builtins.bool
@@ -288,6 +290,14 @@ class Vector(_message.Message):
 
     @_builtins.property
     def times(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def question(self) -> Global___ReceiptQuestion:
+        """only in a datagram. Since 0.9.0"""
+
+    @_builtins.property
+    def receipt(self) -> Global___Receipt:
+        """only in a datagram. Since 0.9.0"""
+
     def __init__(
         self,
         *,
@@ -295,14 +305,71 @@ class Vector(_message.Message):
         times: _abc.Iterable[_builtins.int] | None = ...,
         answer: _builtins.bool = ...,
         whole: _builtins.bool = ...,
+        question: Global___ReceiptQuestion | None = ...,
+        receipt: Global___Receipt | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["question", b"question", "receipt", b"receipt"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "owners", b"owners", "times", b"times", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "owners", b"owners", "question", b"question", "receipt", b"receipt", "times", b"times", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Vector: _TypeAlias = Vector  # noqa: Y015
+
+@_typing.final
+class ReceiptQuestion(_message.Message):
+    """Asks a peer for a Receipt as soon as its kernel has the sender's row up to `version`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    IS_REPEATED_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    is_repeated: _builtins.bool
+    """also asks for an answer at once, which may confirm nothing"""
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        is_repeated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_repeated", b"is_repeated", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReceiptQuestion: _TypeAlias = ReceiptQuestion  # noqa: Y015
+
+@_typing.final
+class Receipt(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    LAST_RESORTS_FIELD_NUMBER: _builtins.int
+    BEHIND_MS_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """the sender's kernel has the receiver's row up to this time; 0 confirms nothing"""
+    behind_ms: _builtins.int
+    """without `version`: for how long its worker has made no progress"""
+    @_builtins.property
+    def last_resorts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The marks (core/ids.py) of the services for which it knows only superseded endpoints, and so still uses them."""
+
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        last_resorts: _abc.Iterable[_builtins.str] | None = ...,
+        behind_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind_ms", b"behind_ms", "last_resorts", b"last_resorts", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Receipt: _TypeAlias = Receipt  # noqa: Y015
 
 @_typing.final
 class NetworkSync(_message.Message):

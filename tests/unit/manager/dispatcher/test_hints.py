@@ -41,6 +41,19 @@ def test_hint_lasts_until_it_is_replaced_or_the_session_ends() -> None:
     assert hints.of(first) == ""
 
 
+@pytest.mark.parametrize(
+    ("count", "who"), [(1, "node w0"), (2, "nodes w0, w1"), (5, "nodes w0, w1, w2 and 2 more")]
+)
+def test_stopping_task_names_the_nodes_that_it_waits_for(count, who):
+    state, stopping = new_state(), task("t1", "node-w9")
+    nodes = [types.Node(meta=types.Meta(id=f"node-w{n}"), hostname=f"w{n}") for n in range(count)]
+    local.fill(state, stopping, *nodes)
+    hints, waiting = Hints(state), status("t1")
+    waiting.awaited_nodes.extend(each.meta.id for each in nodes)
+    hints.update("node-w9", [waiting])
+    assert hints.of(stopping) == f"waits for {who} to stop sending it new connections"
+
+
 async def test_hints_change_without_a_commit() -> None:
     async with running() as bench:
         await bench.put(assigned("t1", "node-w1"), assigned("t2", "node-w1"))

@@ -142,7 +142,7 @@ class Node:
 def status_of(sandbox: Sandbox) -> SandboxStatus:
     error = "port 22 is in use" if TAKEN_PORT in sandbox.host_ports else ""
     errors = {each.network_id: error for each in sandbox.endpoints}
-    return SandboxStatus(Path(), error, not error, False, errors, frozenset(() if error else errors))
+    return SandboxStatus(Path(), error, not error, errors, frozenset(() if error else errors))
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """The load balancer backends and DNS records of one network, recomputed only for the groups that change."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import replace
 from enum import IntEnum, auto
 from itertools import chain
@@ -48,6 +48,8 @@ class NetworkGroups:
         self.virtuals: tuple[VirtualIp, ...] = ()
         self.ports: tuple[MeshPort, ...] = ()
         """The ports that a routing mesh on this network forwards."""
+        self.last_resorts: frozenset[str] = frozenset()
+        """The marks of the groups whose new connections go to superseded endpoints on other nodes."""
         self._subnets = subnets
         self._groups = Index[EndpointGroup, str](_mark)
         self._local, self._remote, self._unconfirmed = (Index[Endpoint, str](_mark) for _ in range(3))
@@ -95,6 +97,7 @@ class NetworkGroups:
         elif before is not self._peer_marks:
             changed.update(map(_mark, chain(remote, unconfirmed)))
         self._outdated_names |= changed
+        self.last_resorts = self.last_resorts.difference(changed).union(filter(self._has_no_better, changed))
         if sum(map(self._balance, sorted(changed))):
             self.virtuals = tuple(chain.from_iterable(self._virtuals.values()))
             self.ports = tuple(chain.from_iterable(self._ports.values()))
@@ -115,10 +118,17 @@ class NetworkGroups:
             self.zone.update(mark, group, *self._endpoints(mark))
         self._outdated_names.clear()
 
-    def has_serving(self, mark: str) -> bool:
-        """Report whether a group has an endpoint that accepts new connections."""
+    def has_serving(self, mark: str, besides: Container[str] = ()) -> bool:
+        """Report whether a group has an endpoint that accepts new connections, `besides` those ids."""
         preferred, others, _ = self._endpoints(mark)
-        return any(each.serving for each in chain(preferred, others))
+        return any(each.serving and each.id not in besides for each in chain(preferred, others))
+
+    def is_balanced(self, mark: str) -> bool:
+        """Report whether a group's clients use a virtual IP or a mesh port, and no address from DNS."""
+        return mark in self._backends
+
+    def _has_no_better(self, mark: str) -> bool:
+        return any(each.superseded for each in self._remote[mark]) and not self.has_serving(mark)
 
     def as_retired(self, endpoint: Endpoint, *, is_abrupt: bool) -> RetiredBackend:
         """Return the addresses of an endpoint that is gone, with its group's frontends."""

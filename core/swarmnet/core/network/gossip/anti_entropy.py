@@ -136,6 +136,16 @@ class AntiEntropy:
                 for vector in network.requests(owner):
                     self._out.send(network.id, member, messages.vector_frame(vector))
 
+    def request_first_rows(self, network: Network, randomness: Randomness, now: float) -> None:
+        """Ask some of the owners whose rows this node's first task waits for."""
+        owners = network.first_rows.take_owners(network.lacks_row, now)
+        for owner in sample_up_to(randomness, owners, MAX_ROW_REQUESTS):
+            if (member := self._swim.members.get(owner)) is not None:
+                deltas, even_if_empty = map(messages.vector_frame, network.requests(owner))
+                self._out.send(network.id, member, deltas)
+                if network.first_rows.wants_empty_rows(now):
+                    self._out.send(network.id, member, even_if_empty)
+
     def answer_vector(self, network: Network, member: Member, vector: pb.Vector, now: float) -> None:
         """Send a peer the endpoint updates that it lacks, according to its version vector.
 

@@ -21,6 +21,8 @@ MAX_META_BYTES: Final = 256
 """The size limit of a member's metadata, which is included in every rumor about the member."""
 MAX_REPAIR_DATAGRAMS: Final = 8
 """The most datagrams sent in reply to one version vector. The rest waits for another vector or a sync."""
+MAX_RECEIPT_MARKS: Final = 100
+"""The most services that a receipt lists, so that it fits the smallest datagram. With more, none is given."""
 
 MAX_EARLY_DATAGRAMS: Final = 64
 """The most datagrams buffered from unknown senders. Overflow drops the oldest."""

@@ -52,12 +52,19 @@ class MemberDown:
 
 @dataclass(frozen=True, slots=True)
 class EndpointsChanged:
-    """Event: other nodes' endpoints on the network changed."""
+    """Event: other nodes' endpoints on the network changed, or the receipts that are awaited or owed."""
 
     network_id: str
 
 
-Event: TypeAlias = MemberUp | MemberChanged | MemberDown | EndpointsChanged
+@dataclass(frozen=True, slots=True)
+class ReceiptMissed:
+    """Event: a withdrawal went on without the receipt of a peer that it had waited for."""
+
+    node_id: str
+
+
+Event: TypeAlias = MemberUp | MemberChanged | MemberDown | EndpointsChanged | ReceiptMissed
 
 
 class Output:
