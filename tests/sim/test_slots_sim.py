@@ -13,9 +13,14 @@ from tests.sim.slot_world import RUNNING, VOLUME, World
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.slots.evictions import START_S
+from swarmnet.core.orchestrator.slots.nodes import Nodes, is_restart_awaited
+from swarmnet.core.orchestrator.slots.volumes.protection import is_held
+from swarmnet.core.orchestrator.tasks import is_running, is_wanted
 from swarmnet.core.store.objects import copy_of
 from swarmnet.core.store.state import Transaction
-from swarmnet.core.text.timestamps import stamp
+from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
 SEEDS = (
@@ -53,9 +58,11 @@ def decisions(transaction):
 class Run:
     def __init__(self, seed):
         self.rng = Random(seed)
+        self.wide = 1 if seed % 3 else 8  # a drain moves two of eight at once, but so many slow the run
         self.world = World(
             local.network("net"),
             *(local.service(name, 2, **{"update": GOES_ON} | spec) for name, spec in CHANGING.items()),
+            local.service("wide", self.wide, ["net-net"], update=GOES_ON),
             local.service("agent", 0, mode=types.SERVICE_MODE_GLOBAL, update=GOES_ON),
             local.service("member", 0, mode=types.SERVICE_MODE_GLOBAL, update=GOES_ON, stateful=True),
             local.service("pinned", restart={"max_attempts": 1}, **PINNED),
@@ -97,6 +104,19 @@ class Run:
         for task in transaction.put_objects(types.Task):
             if task.spec.name == "sticky" and task.node_id and task.meta.id not in self.placed:
                 self.check_placement(task)
+            if task.spec.networks and not task.meta.version:
+                self.check_restarts(task)
+
+    def check_restarts(self, new):
+        """Check that an update replaces no serving task while a worker on its network restarts."""
+        world, service = self.world, self.world.state.get(types.Service, new.service_id)
+        wanted = [each for each in world.tasks(new.spec.name) if each.slot == new.slot and is_wanted(each)]
+        if len(wanted) != 1 or not is_running(old := wanted[0]) or old.eviction or old.unkillable:
+            return
+        nodes, started_at = Nodes(Transaction(world.state), is_held), service.update_status.started_at
+        if nodes.is_untroubled(old.node_id) and world.now < seconds(started_at) + START_S:
+            clients = filter(is_on_node, (*world.tasks("web"), *world.tasks("wide")))
+            assert not any(is_restart_awaited(nodes.get(each.node_id)) for each in clients)
 
     def check_placement(self, task):
         home = self.world.state.get(types.Node, self.homes[task.slot])
@@ -142,7 +162,7 @@ class Run:
     def operate(self):
         match self.rng.choice(["update", "update", "scale", "scale", "elect"]):
             case "update":
-                name = self.rng.choice([*CHANGING, "agent", "member"])
+                name = self.rng.choice([*CHANGING, "wide", "agent", "member"])
                 image = {"image_digest": f"sha256:{self.rng.randrange(3)}"}
                 self.world.update(name, **(image if "image" in CHANGING.get(name, ()) else {}))
             case "scale":
@@ -186,9 +206,8 @@ def test_slots_keep_their_promises_and_converge(seed):
     starts = Counter(task.spec.name for task in world.starts)
     assert (starts["pinned"], starts["job"]) == (1 + run.interrupted["pinned"], 1 + run.interrupted["job"])
     assert len({(task.slot, task.node_id) for task in world.starts if task.spec.name == "db"}) == 2
-    for name, slots in (
-        dict.fromkeys(CHANGING, (1, 2)) | {"agent": (0, 0, 0), "member": (0, 0, 0), "pinned": (1,)}
-    ).items():
+    others = {"agent": (0, 0, 0), "member": (0, 0, 0), "pinned": (1,), "wide": tuple(range(1, run.wide + 1))}
+    for name, slots in (dict.fromkeys(CHANGING, (1, 2)) | others).items():
         service = world.state.get(types.Service, f"svc-{name}")
         live = [task for task in world.tasks(name) if task.state <= RUNNING]
         assert {task.meta.id for task in live} == {task.meta.id for task in world.processes(name)}, name

@@ -20,7 +20,7 @@ from swarmnet.core.orchestrator.impairments import cut_off_nodes
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.orchestrator.preparation import requested_node
-from swarmnet.core.orchestrator.slots.nodes import is_restarting
+from swarmnet.core.orchestrator.slots.nodes import is_restart_awaited
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.orchestrator.task_reasons import reason_of
 from swarmnet.core.orchestrator.tasks import is_ended, is_placed, is_running, is_wanted
@@ -125,9 +125,18 @@ class Drain:
     def lines(self, *, bars: bool) -> list[str]:
         moves = self._moves()
         done = sum(move is _Move.DONE for move, _ in moves)
-        restarting = ", ".join(each.hostname for each in self._nodes.values() if is_restarting(each))
+        restarting = ", ".join(self._awaited_restarts())
         reason = f"; waiting for the restart of {restarting}" if restarting and done < len(moves) else ""
         return [f"overall progress: {done} out of {len(moves)} tasks{reason}", *(line for _, line in moves)]
+
+    def _awaited_restarts(self) -> list[str]:
+        """Name the restarting workers that share a network with a leaving task."""
+        if not (restarting := {id_ for id_, each in self._nodes.items() if is_restart_awaited(each)}):
+            return []
+        networks = {id_ for task in self._leaving.values() for id_ in task.spec.networks}
+        tasks = (task for in_slot in self._tasks.values() for task in in_slot.values() if is_on_node(task))
+        sharing = {task.node_id for task in tasks if not networks.isdisjoint(task.spec.networks)}
+        return sorted(self._nodes[id_].hostname for id_ in restarting & sharing)
 
     def _moves(self) -> list[tuple[_Move, str]]:
         moves = ((task, *self._progress(key)) for key, task in self._leaving.items())

@@ -145,3 +145,14 @@ def test_wait_sleeps_only_for_a_replacement(host, monkeypatch, slot, sleeps_s):
     running.slot = stopped.slot = slot
     host.fake.answers["ListTasks"] = [control.ListTasksResponse(tasks=[each]) for each in (running, stopped)]
     assert (host.swarmnet(*DRAIN).status, slept_s) == (0, sleeps_s)
+
+
+@pytest.mark.parametrize(("network", "is_named"), [("net", True), ("other", False)])
+def test_progress_names_a_restarting_worker_on_the_same_network(host, network, is_named):
+    restarting = node("w3", 3, capabilities={"departure": types.DEPARTURE_RESTART})
+    host.fake.answers["ListNodes"][0].nodes.add(node=restarting)
+    client = task(3, RUNNING)
+    client.service_id, client.spec.networks[0] = "svc-client", network
+    host.fake.answers["ListTasks"][0].tasks.append(client)
+    host.fake.events.put(control.WatchEvent(index=1, task=task(1, SHUTDOWN)))
+    assert ("; waiting for the restart of w3" in host.swarmnet(*DRAIN).err) == is_named

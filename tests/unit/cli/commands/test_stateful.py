@@ -248,6 +248,9 @@ def test_advice_for_a_postponed_update_fits_its_cause(host, swarm):
     add_task(swarm, "w1")
     edit(swarm.state, types.Service, "svc-db", lambda found: setattr(found.update_status, "postponed", "why"))
     assert status(host)["updates"]["Fix"].startswith("Bring back the replicas")
+    restart = types.DEPARTURE_RESTART
+    edit(swarm.state, types.Node, "node-w1", lambda found: setattr(found.capabilities, "departure", restart))
+    assert status(host)["updates"]["Fix"].startswith("Wait for the restarting workers")
     sick = types.CONDITION_KIND_CANNOT_RUN_TASKS
     edit(swarm.state, types.Node, "node-w1", lambda found: found.capabilities.conditions.add(kind=sick))
     assert status(host)["updates"]["Fix"].startswith("Repair the host")

@@ -213,16 +213,6 @@ def test_drain_does_not_continue_a_paused_update(order):
     assert [(each.node_id, each.spec.image) for each in world.processes("app")] == [("node-w2", "host")] * 2
 
 
-@pytest.mark.parametrize("end", [World.reconnect, World.mark_down])
-def test_drain_waits_while_a_worker_restarts(end):
-    drain(world := on_w1(2, workers=3))
-    world.announce("w3", types.DEPARTURE_RESTART)
-    assert watch(world, 100) == (2, 2)
-    end(world, "w3")
-    assert watch(world, 10) == (1, 2)
-    assert "w1" not in world.running_on("app")
-
-
 def test_force_ends_a_drain_at_once():
     drain(world := on_w1(3, START_FIRST))
     watch(world, 1)

@@ -41,7 +41,7 @@ class Room(IntEnum):
 
 
 class Wait(NamedTuple):
-    """Why an evicted stateful task may not stop yet. An empty reason lets it stop."""
+    """Why a task may not stop yet. An empty reason lets it stop."""
 
     reason: str = ""
     until: float | None = None
