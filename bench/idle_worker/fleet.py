@@ -21,11 +21,12 @@ from tests.support.waiting import eventually
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_HEARTBEAT_PERIOD_S
 from swarmnet.lab import Lab
 from swarmnet.worker.network.overlay.namespaces import in_namespace_at
+from swarmnet.worker.network.reconciler import REPAIR_PERIOD_S
 
 TARGET_WORKERS: Final = 40
 _TARGET_KB_PER_S: Final = 3.5
-_NO_GROWTH: Final = Target(1.02, of="ratio")
-"""The 2% are the method's resolution: gossip picks its peers and times at random."""
+_NO_GROWTH: Final = Target(1.01, of="ratio")
+"""The 1% is the method's resolution: gossip picks its peers and times at random."""
 _UPDATE_RATIO: Final = Target(1.2, of="ratio")
 _SERVER: Final = "w1"
 _PORT: Final = 8080
@@ -48,7 +49,7 @@ class Usage(NamedTuple):
         return Usage(*(now - was for now, was in zip(self, start, strict=True)))
 
     def cpu_ms_above(self, idle: Usage) -> float:
-        """Subtract the idle work, so that an update gains nothing by being shorter."""
+        """Subtract the idle work, which would hide a difference between two updates."""
         return self.cpu_ms - idle.cpu_ms * self.seconds / idle.seconds
 
 
@@ -68,11 +69,14 @@ class Fleet:
     def set_heartbeat(self, seconds: float) -> None:
         self._swarm.ask(f"swarm update --dispatcher-heartbeat {seconds:.0f}s")
 
-    def update(self, aftermath_s: float) -> Usage:
+    def update(self, report: Report) -> Usage:
+        """Return the use during whole periods of the workers' repair, which would otherwise be noise."""
         self._use_each_task()
-        start = self._usage()
-        self._swarm.ask("service update -q --force web")
-        time.sleep(aftermath_s)
+        start, argv = self._usage(), ["swarmnet", "service", "update", "-q", "--force", "web"]
+        if (done := self._lab.run("m1", argv, timeout_s=_TIMEOUT_S)).returncode:
+            sys.exit(f"the update failed: {done.stderr}")
+        time.sleep(report.wait_s(_AFTERMATH_S))
+        time.sleep(report.wait_s((start.seconds - time.monotonic()) % REPAIR_PERIOD_S))
         return self._usage().since(start)
 
     def rest(self, seconds: float) -> tuple[Usage, Counter[str]]:
@@ -116,7 +120,7 @@ def measure_fleet(report: Report, workers: int, beside: str, *, encrypted: bool)
         for fleet in fleets:
             fleet.set_heartbeat(HEARTBEAT_PERIOD_S)
         time.sleep(report.wait_s(_UNTIL_IDLE_S))
-        turns = [[each.update(report.wait_s(_AFTERMATH_S)) for each in fleets] for _ in range(rounds)]
+        turns = [list(pool.map(lambda each: each.update(report), fleets)) for _ in range(rounds)]
         time.sleep(report.wait_s(_UNTIL_IDLE_S))  # resting after the updates shows what they leave behind
         rests = list(pool.map(lambda each: each.rest(report.wait_s(_CAPTURE_S)), fleets))
     case = f"idle worker among {workers}, {'plain and encrypted' if encrypted else 'plain'} networks"
@@ -139,5 +143,3 @@ def measure_fleet(report: Report, workers: int, beside: str, *, encrypted: bool)
     updates = list(zip(*turns, strict=True))
     added = [[each.cpu_ms_above(rest) for each in own] for own, rest in zip(updates, idle, strict=True)]
     compare(f"CPU added by an update of {replicas} tasks", "ms", added, _UPDATE_RATIO)
-    compare("CPU in all during that update", "ms", [[each.cpu_ms for each in own] for own in updates], None)
-    compare("time of that update", "s", [[each.seconds for each in own] for own in updates], None)
