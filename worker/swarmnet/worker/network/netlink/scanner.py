@@ -3,12 +3,13 @@
 The kernel keeps the entries of all namespaces in one table, so each listing walks those of the whole host.
 """
 
+import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from enum import IntEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -31,12 +32,24 @@ class Urgency(IntEnum):
     """A walk that no traffic waits for."""
 
 
+class _Place(NamedTuple):
+    """The urgency of a job or a waiter, and its number in the order of arrival."""
+
+    urgency: Urgency
+    number: int
+
+
 class Scanner:
     """Runs jobs one at a time, in the namespace in which it was created. Any thread may add one."""
 
     def __init__(self) -> None:
-        self._queues: dict[Urgency, dict[Callable[[], None], None]] = {each: {} for each in Urgency}
-        self._waiters: list[tuple[Urgency, Future[None]]] = []
+        self._queues: dict[Urgency, dict[Callable[[], None], int]] = {each: {} for each in Urgency}
+        """The waiting jobs and their numbers. A job that another one submits inherits its number."""
+        self._last_number = 0
+        self._running: _Place | None = None
+        self._waiters: list[tuple[_Place, Future[None]]] = []
+        self._admitted = 0
+        """The last number that may overtake the oldest waiter's next job. So later jobs cannot starve it."""
         self._changed = threading.Condition()
         self._rest_until = 0.0
         self._is_closed = False
@@ -46,16 +59,19 @@ class Scanner:
     def submit(self, urgency: Urgency, job: Callable[[], None]) -> None:
         """Queue a job, unless an equal one waits. A failure is logged, and its owner submits it again."""
         with self._changed:
-            self._queues[urgency][job] = None
+            self._last_number += 1
+            parent = self._running if threading.current_thread() is self._thread else None
+            number = parent.number if parent else self._last_number
+            self._queues[urgency][job] = min(number, self._queues[urgency].get(job, number))
             self._changed.notify()
 
     def drained(self, urgency: Urgency = Urgency.TIDYING) -> Future[None]:
-        """Return a future that ends once no job of at least this urgency is left."""
+        """Return a future that ends with the present jobs of at least this urgency, and those they submit."""
         done = Future[None]()
         done.set_running_or_notify_cancel()
         with self._changed:
-            self._waiters.append((urgency, done))
-            self._changed.notify()
+            self._waiters.append((_Place(urgency, self._last_number), done))
+            self._release_waiters()
         return done
 
     def close(self) -> None:
@@ -80,25 +96,39 @@ class Scanner:
 
     def _take(self) -> tuple[Urgency, Callable[[], None]] | None:
         with self._changed:
+            if self._running and self._waiters and self._running.number <= self._waiters[0][0].number:
+                self._admitted = self._last_number
+            self._running = None
             while not self._is_closed:
-                urgency = next((each for each, queue in self._queues.items() if queue), None)
-                self._release_waiters(urgency)
+                self._release_waiters()
+                limit = max(self._admitted, self._waiters[0][0].number) if self._waiters else math.inf
+                jobs = (
+                    (of, job) for of, queue in self._queues.items() for job in queue if queue[job] <= limit
+                )
+                urgency, job = next(jobs, (None, None))
                 rest_s = self._rest_until - time.monotonic()
-                if urgency is None:
+                if urgency is None or job is None:
                     self._changed.wait()
                 elif urgency is Urgency.TIDYING and rest_s > 0:
                     self._changed.wait(rest_s)
                 else:
-                    job = next(iter(self._queues[urgency]))
-                    del self._queues[urgency][job]
+                    self._running = _Place(urgency, self._queues[urgency].pop(job))
                     return urgency, job
-            self._release_waiters(None)
+            self._release_waiters()
         return None
 
-    def _release_waiters(self, next_job: Urgency | None) -> None:
+    def _release_waiters(self) -> None:
         waiters, self._waiters = self._waiters, []
-        for urgency, done in waiters:
-            if next_job is None or next_job > urgency:
-                done.set_result(None)
+        for place, done in waiters:
+            if not self._is_closed and any(number <= place.number for number in self._numbers(place.urgency)):
+                self._waiters.append((place, done))
             else:
-                self._waiters.append((urgency, done))
+                done.set_result(None)
+
+    def _numbers(self, urgency: Urgency) -> Iterator[int]:
+        """Yield the numbers of the unfinished jobs of at least this urgency."""
+        if self._running and self._running.urgency <= urgency:
+            yield self._running.number
+        for each in Urgency:
+            if each <= urgency:
+                yield from self._queues[each].values()
