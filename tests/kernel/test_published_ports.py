@@ -1,6 +1,7 @@
 """Published ports on any kernel, in host mode and through the routing mesh."""
 
 import asyncio
+import errno
 import os
 import socket
 import subprocess
@@ -34,7 +35,7 @@ from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.core.network.nat import quotas
-from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink import conntrack, entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
@@ -272,6 +273,31 @@ def test_udp_flow_follows_the_published_port(hosts: tuple[Host, Host, Host]) -> 
             for client in (far, near):
                 delivered = [udp_round_trip(client, one.address, 5514, each) for each in servers]
                 assert delivered == [at == has_port for at in range(2)]
+
+
+@pytest.mark.parametrize("mode", ["host", "mesh"])
+def test_changes_are_finished_only_once_udp_flows_have_moved(hosts, monkeypatch, mode) -> None:
+    one, two, outside = hosts
+    backend = one if mode == "host" else two
+    two.apply(desired(two, one, encrypted=False))
+    if mode == "host":
+        before, after = (publishing(one, two, HostPort("udp", 5514, e)) for e in (TASK_PORT + 1, TASK_PORT))
+    else:
+        ports = (MeshPort("udp", 5514, TASK_PORT, (task_ip(two, slot),)) for slot in (2, 1))
+        before, after = (publishing(one, two, HostPort("udp", 5514, 5514), mesh=(each,)) for each in ports)
+
+    def refuse(*_, **__):
+        raise OSError(errno.ENOBUFS, "no buffer space")
+
+    one.apply(before)
+    with outside.underlay_socket(5353) as client, backend.task_socket(task_id(backend)) as server:
+        assert not udp_round_trip(client, one.address, 5514, server)
+        with monkeypatch.context() as failing:
+            failing.setattr(conntrack, "delete_udp", refuse)
+            one.apply(after)
+            assert not one.run(one.datapath.finish_changes())
+        assert one.run(one.datapath.finish_changes())
+        assert udp_round_trip(client, one.address, 5514, server)
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0", "127.0.0.1"])

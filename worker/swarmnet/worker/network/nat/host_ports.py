@@ -62,6 +62,7 @@ class HostPorts:
         self._memory = memory
         self._known = _load(memory)
         self._flows = PortFlows(scanner, self._known)
+        self._programming = asyncio.Lock()
         self._saved: AbstractSet[PortForward] | None = None
         self._done: object = None
         """The inputs of the rules that this process last installed, or None."""
@@ -122,6 +123,17 @@ class HostPorts:
 
     def rules_returned(self) -> None:
         self._flows.doubt_all()
+
+    @property
+    def generation(self) -> int:
+        return self._flows.ledger.generation
+
+    async def retry_flows(self, generation: int) -> bool:
+        """Ask for the cleanup that changes up to `generation` still need, and report whether there is any."""
+        if not self._flows.retry(generation):
+            return False
+        async with self._programming:  # a walk spares the ports whose rules are changing
+            return True
 
     def sysctls(self) -> dict[str, int]:
         """Return the sysctl that published ports need. Without any, it must be off: no rule restricts it."""
@@ -247,9 +259,10 @@ class HostPorts:
         has_rules = self._known or (self._done is None and self._memory.exists())
         if self._done != wanted and (forwards or has_rules):
             self._save((*self._known, *forwards))
-            self._flows.hold()
-            await self._program(forwards, gateway)
-            self._flows.follow(targets)
+            async with self._programming:
+                self._flows.hold(targets)
+                await self._program(forwards, gateway)
+                self._flows.follow(targets)
             self._save(forwards)
             log.info("published ports", ports=[f"{each.number}/{each.protocol}" for each in forwards])
             if forwards:

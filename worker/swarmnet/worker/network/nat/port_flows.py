@@ -1,6 +1,7 @@
 """The cleanup of the host's conntrack entries of UDP ports whose target has changed."""
 
 import asyncio
+import math
 import threading
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
@@ -13,6 +14,7 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.balancing import Flow
 from swarmnet.core.network.datapath.ports import is_published_on
 from swarmnet.core.network.datapath.steered import Steered
+from swarmnet.core.network.nat.flow_ledger import Ledger, State
 from swarmnet.core.network.nat.published_ports import PortForward
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
@@ -62,66 +64,74 @@ class PortFlows:
 
     def __init__(self, scanner: Scanner, inherited: Iterable[PortForward]) -> None:
         self._scanner, self._lock = scanner, threading.Lock()
-        self._last: Targets | None = None
-        self._in_force: Targets | None = None
-        """None while the rules change. A deletion is judged by the targets of its moment."""
-        self._unfinished = frozenset(each for each in inherited if each.protocol == "udp")
-        self._holds = 0
+        self.ledger = Ledger[PortForward]()
+        self.ledger.note((each for each in inherited if each.protocol == "udp"), State.STALE)
+        self._targets: Targets | None = None
+        self._held = frozenset[int]()
+        """The ports whose rules are changing. A deletion is judged by the targets of its moment."""
 
     def unfinished(self) -> frozenset[PortForward]:
         """Return the present and former forwards whose ports may still have stale flows."""
-        return self._unfinished
-
-    def hold(self) -> None:
-        """Delete nothing until `follow`, because the rules are about to change."""
         with self._lock:
-            self._in_force = None
-            self._holds += 1
+            return frozenset(self.ledger.records)
 
-    def follow(self, targets: Targets) -> None:
-        """Note the targets that the kernel has now."""
-        last, self._last = self._last, targets
-        changed = targets.udp if last is None else targets.udp ^ last.udp
+    def hold(self, targets: Targets) -> None:
+        """Spare the ports that `targets` changes until `follow`, because their rules are about to change."""
+        last = self._targets
+        changed = targets.udp | self.unfinished() if last is None else targets.udp ^ last.udp
         if last is not None and (last.address, last.steered) != (targets.address, targets.steered):
             changed |= {each for each in targets.udp if each.number == ESP_IN_UDP_PORT}
         with self._lock:
-            was_held, self._in_force = self._in_force is None, targets
-            self._unfinished |= changed
-        if changed or was_held:
+            self._held |= {each.number for each in changed}
+            self._targets = targets
+            self.ledger.note(
+                changed | {e for e in self.ledger.records if e.number in self._held}, State.STALE
+            )
+
+    def follow(self, targets: Targets) -> None:
+        """Note the targets that the kernel has now."""
+        self.hold(targets)
+        if self._held:
+            self._held = frozenset()
             self.retry()
 
     def doubt_all(self) -> None:
         """Check the flows of all ports, because their rules have been missing."""
         with self._lock:
-            self._unfinished |= self._last.udp if self._last else frozenset()
-            self._holds += 1  # a running walk may have passed some of them
+            self.ledger.note(self._targets.udp if self._targets else (), State.STALE)
         self.retry()
 
-    def retry(self) -> None:
-        if self._unfinished:
-            self._scanner.submit(Urgency.TRAFFIC, self._delete)
+    def retry(self, generation: float = math.inf) -> bool:
+        """Ask for a walk if the changes up to `generation` still need one, and report whether they do."""
+        with self._lock:
+            if owes := self.ledger.owes(generation):
+                self._scanner.submit(Urgency.TRAFFIC, self._delete)
+        return owes
 
     async def deleted(self) -> None:
         await asyncio.wrap_future(self._scanner.drained(Urgency.TRAFFIC))
 
     def _delete(self) -> None:
         with self._lock:
-            forwards, holds = self._unfinished, self._holds
-            if not forwards or self._in_force is None:
-                return
+            job = self.ledger.begin(each for each in self.ledger.records if each.number not in self._held)
+        if not job.keys or self._targets is None:
+            return
         with closing(Netlink(NETLINK_ROUTE)) as netlink:
             listed = *list_addresses(netlink), *list_addresses(netlink, link_local=True)
-        own, ports = {each.address.partition("/")[0] for each in listed}, {each.number for each in forwards}
+        own, ports = {each.address.partition("/")[0] for each in listed}, {each.number for each in job.keys}
 
         def is_stale(flow: Flow) -> bool:
-            return (targets := self._in_force) is not None and targets.is_stale(flow, own)
+            return (targets := self._in_force(flow)) is not None and targets.is_stale(flow, own)
 
         def is_from_removed_sandbox(flow: Flow) -> bool:
             """Such a flow would take the port's packets for as long as they keep coming."""
-            return (targets := self._in_force) is not None and targets.is_gone(flow.reply_source)
+            return (targets := self._in_force(flow)) is not None and targets.is_gone(flow.reply_source)
 
         conntrack.delete_udp_flows(is_stale, ports)
         conntrack.delete_udp_flows(is_from_removed_sandbox, ports, direction=conntrack.REPLY)
         with self._lock:
-            if holds == self._holds:  # or else `follow` asks for another walk
-                self._unfinished -= forwards
+            self.ledger.finish(job)
+
+    def _in_force(self, flow: Flow) -> Targets | None:
+        with self._lock:
+            return None if flow.number in self._held else self._targets

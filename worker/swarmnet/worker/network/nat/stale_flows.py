@@ -1,14 +1,13 @@
 """The cleanup of one sandbox's conntrack entries after its backends have changed.
 
-The data path only notes what changed. The scanner then asks the sandbox's `Usage` whether it is concerned,
-and walks the host's table only if the entries cannot be named. So a deletion can come late, and each is
-judged by the balancer of that moment, under the sandbox's lock: it never hits an address's next holder.
+The data path only notes changes in the ledger. The scanner then asks the sandbox's `Usage` whether it is
+concerned, and walks the host's table only if the entries cannot be named. So a deletion can come late, and
+each is judged by the ledger of that moment, under the sandbox's lock: it never hits an address's next holder.
 """
 
 import socket
 import time
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Final, Protocol
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
@@ -16,14 +15,11 @@ from swarmnet.core.network.datapath.balancing import (
     Balancer,
     Change,
     Flow,
-    MeshPort,
     RetiredBackend,
     Route,
     backends_of,
-    stale_flow_test,
-    stale_route_test,
 )
-from swarmnet.core.network.endpoints import mac_of
+from swarmnet.core.network.nat.flow_ledger import SandboxLedger, State
 from swarmnet.worker.network.firewall.namespace_tables import Ruleset
 from swarmnet.worker.network.nat.connected import may_be_connected
 from swarmnet.worker.network.netlink import conntrack
@@ -57,239 +53,159 @@ class Usage(Protocol):
         """Add what the flows from before `clear` lead to."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _UdpChanges:
-    """What the changes since the last cleanup did, beyond the withdrawals that the balancer itself shows."""
-
-    newly_served: frozenset[str] = frozenset()
-    """The virtual IPs that got their first backend. Flows from before are not translated."""
-    former_ports: tuple[MeshPort, ...] | None = None
-    """The UDP ports of the mesh as they were, or None if none has changed."""
-
-    def then(self, change: Change) -> _UdpChanges:
-        ports = self.former_ports
-        if change.affects_udp_ports:
-            ports = tuple(dict.fromkeys((*(ports or ()), *change.removed.ports)))
-        return _UdpChanges(self.newly_served | change.newly_served, ports)
-
-
 class StaleFlows:
     """The public methods run on the data path's thread, with the lock of `ruleset`. The others are jobs."""
 
     def __init__(self, ruleset: Ruleset, usage: Usage, scanner: Scanner, *, is_new: bool) -> None:
         self._ruleset, self._lock, self._usage, self._scanner = ruleset, ruleset.lock, usage, scanner
-        self._balancer = Balancer()
-        self._udp: _UdpChanges | None = None
-        """None while no UDP flow can be stale."""
+        self.ledger = SandboxLedger(has_past=not is_new)
         self._copied: dict[Route, float] = {}
         """The routes whose late replies are still translated, and until when."""
-        self._returned: set[str] | None = None
-        """The backends that were added during the running walk. Their flows may be behind it."""
-        self._withdrawn: set[str] = set()
-        """The former backends to which TCP connections may still lead."""
-        self._ended: set[str] = set()
-        """Those of them whose endpoints no longer exist."""
-        self._retired: set[str] = set()
-        """Those that are known not to return."""
-        self._abrupt: set[RetiredBackend] = set()
-        """The retirements that clients may be waiting to hear of."""
-        self._has_unread_past = not is_new
         self._is_closed = False
 
     def changed(self, balancer: Balancer, change: Change) -> None:
         """Note a change that the kernel already has."""
-        self._balancer = balancer
-        self._withdrawn |= change.withdrawn
-        for each in (self._withdrawn, self._ended, self._retired):
-            each.difference_update(change.gained if each else ())
-        if self._returned is not None:
-            self._returned |= change.gained
-        if change.leaves_stale_flows or self._has_unread_past:
-            self._udp = (self._udp or _UdpChanges()).then(change)
+        self.ledger.change(balancer, change)
+        self.move_udp()
+
+    def move_udp(self) -> None:
+        if self.ledger.udp.records:
             self._scanner.submit(Urgency.LOOKUP, self._look_up_udp)
 
     def retire(self, backends: Sequence[RetiredBackend]) -> None:
-        """Delete the TCP entries of `backends`, including the established ones.
-
-        Only an abrupt end is urgent. Others wait for `tidy`.
-        """
-        self._retired |= self._withdrawn & {e for each in backends for e in each.addresses}
-        if abrupt := {each for each in backends if each.is_abrupt}:
-            self._abrupt |= abrupt
+        """Delete the TCP entries of `backends`. Only an abrupt end is urgent, and others wait for `tidy`."""
+        self.ledger.retire(backends)
+        if any(each.is_abrupt for each in backends):
             self._scanner.submit(Urgency.LOOKUP, self._look_up_tcp)
 
     def tidy(self, existing_macs: Collection[str]) -> None:
         """Delete the closing TCP entries of backends that no longer exist, and retry what has failed."""
-        # A MAC stands for both addresses of an endpoint.
-        self._ended = {e for e in self._withdrawn if e in self._retired or mac_of(e) not in existing_macs}
-        if self._udp is not None:
-            self._scanner.submit(Urgency.LOOKUP, self._look_up_udp)
-        if self._ended or self._abrupt:
+        self.ledger.follow_endpoints(existing_macs)
+        self.move_udp()
+        if self.ledger.gone():
             self._scanner.submit(Urgency.LOOKUP, self._look_up_tcp)
 
     @property
     def has_work(self) -> bool:
-        return bool(self._udp or self._withdrawn or self._abrupt)
+        return bool(self.ledger.udp.records or self.ledger.tcp.records)
 
     def close(self) -> None:
         """Make the remaining jobs do nothing."""
-        self._is_closed = True
-
-    def _is_open(self) -> bool:
-        return not self._is_closed
+        self.ledger, self._is_closed = SandboxLedger(has_past=False), True
 
     # UDP
 
     def _look_up_udp(self) -> None:
         """Delete the stale flows that the record lists, or leave them all to a walk."""
         with self._lock:
-            if not self._is_open() or (changes := self._udp) is None:
+            if not (job := self.ledger.udp.begin(self.ledger.udp.records)).keys:
                 return
-            if (routes := self._routes()) is None:
+            if (routes := self._routes(_UDP)) is None:
                 self._scanner.submit(Urgency.TRAFFIC, self._learn)
                 return
-            stale = self._stale(routes)
-            if self._needs_walk(changes, stale):
+            stale = self.ledger.stale_routes(routes)
+            ends = {each.backend for each in stale}.union(*(each.newly_served for each in job.keys))
+            self._copied = {each: until for each, until in self._copied.items() if until > time.monotonic()}
+            if self.ledger.needs_walk(stale, self._copied) or self._usage.has_unlisted(ends):
                 self._scanner.submit(Urgency.TRAFFIC, self._walk_udp)
                 return
             if stale:
                 listed = (each for each in self._usage.flows() if each.route in stale)
                 self._delete_udp(conntrack.find_udp(self._ruleset.netlink, listed))
                 self._usage.forget(stale)
-            self._udp = None
-
-    def _needs_walk(self, changes: _UdpChanges, stale: set[Route]) -> bool:
-        if changes.former_ports is not None or (stale and self._balancer.ports):
-            return True  # the record lacks the mesh's ports
-        self._copied = {each: until for each, until in self._copied.items() if until > time.monotonic()}
-        if len(self._stale(self._copied)) < len(self._copied):
-            return True  # a backend is back, and the copy would cost the client its source port
-        return self._usage.has_unlisted(changes.newly_served | {each.backend for each in stale})
+            self.ledger.udp.finish(job)
 
     def _walk_udp(self) -> None:
         with self._lock:
-            if not self._is_open() or (changes := self._udp) is None:
+            if not (job := self.ledger.udp.begin(self.ledger.udp.records)).keys:
                 return
-            routes, self._returned = self._routes(), set()
-            stale = self._stale(routes or ())
-            involved = backends_of(self._balancer) | {each.backend for each in stale}
-            has_ipv6 = routes is None or any(":" in each for each in involved)
-            families = (AF_INET, AF_INET6) if has_ipv6 else (AF_INET,)
-            is_stale = self._flow_test()
+            routes = self._routes(_UDP)
+            stale, is_stale = self.ledger.stale_routes(routes or ()), self.ledger.flow_test()
+            involved = backends_of(self.ledger.balancer) | {each.backend for each in stale}
+        has_ipv6 = routes is None or any(":" in each for each in involved)
+        families = (AF_INET, AF_INET6) if has_ipv6 else (AF_INET,)
         with self._ruleset.entered():
             for batch in conntrack.udp_entries(is_stale, families=families, with_copies=True):
                 with self._lock:
-                    if not self._is_open():
+                    if self._is_closed:
                         return
                     self._delete_udp(batch)
         with self._lock:
-            self._forget(stale)
-            if self._udp is changes:
-                self._udp = None
+            if not self._is_closed:
+                self._usage.forget(self.ledger.finish_udp(job, stale))
 
     def _delete_udp(self, entries: Sequence[conntrack.UdpEntry]) -> None:
-        copied = conntrack.delete_udp(self._ruleset.netlink, entries, self._flow_test(), keep_replies=True)
+        is_stale = self.ledger.flow_test()
+        copied = conntrack.delete_udp(self._ruleset.netlink, entries, is_stale, keep_replies=True)
         self._copied |= dict.fromkeys((e.route for e in copied), time.monotonic() + conntrack.LATE_REPLY_S)
-
-    def _flow_test(self) -> conntrack.FlowTest:
-        ports = self._udp.former_ports if self._udp is not None else None
-        return stale_flow_test(self._balancer, Balancer(ports=ports or ()))
-
-    def _stale(self, routes: Iterable[Route]) -> set[Route]:
-        udp = {each for each in routes if each.protocol == _UDP}
-        return set(filter(stale_route_test(self._balancer), udp)) if udp else udp
 
     # TCP
 
     def _look_up_tcp(self) -> None:
         """Ask for a walk if this sandbox has connected to a backend that has ended."""
         with self._lock:
-            if not self._is_open():
-                return
-            routes = self._routes()
-            used = None if routes is None else {each.backend for each in routes if each.protocol == _TCP}
-            if used is not None:
-                self._abrupt = {each for each in self._abrupt if not used.isdisjoint(each.addresses)}
-                self._drop(self._ended - used)
-            if self._abrupt:
+            if not self._is_closed and (routes := self._routes(_TCP)) is not None:
+                self.ledger.tcp.drop(self.ledger.gone() - {each.backend for each in routes})
+            if self.ledger.tcp.having(State.LOST):
                 self._scanner.submit(Urgency.TRAFFIC, self._reset)
-            if self._ended:
+            if self.ledger.tcp.having(State.ENDED, State.RETIRED):
                 self._scanner.submit(Urgency.TIDYING, self._walk_tcp)
 
     def _reset(self) -> None:
-        """Walk at once if a connection may be open to a backend that has ended abruptly."""
+        """Walk at once if a connection may be open to a lost backend, and else leave it to `tidy`."""
         with self._lock:
-            if not self._is_open() or not (abrupt := set(self._abrupt)):
+            tcp = self.ledger.tcp
+            if not (job := tcp.begin(tcp.having(State.LOST))).keys:
                 return
-            forwards = bool(self._balancer.ports) and any(each.is_published for each in abrupt)
-            # A previous worker may have withdrawn them, and another endpoint may have them by now.
-            gone = {address for each in abrupt for address in each.addresses} - backends_of(self._balancer)
-            for each in (self._withdrawn, self._ended, self._retired):
-                each.update(gone)
+            losses = [each.loss for each in tcp.records.values() if each.loss]
+            forwards = bool(self.ledger.balancer.ports) and any(each.is_published for each in losses)
         with self._ruleset.entered():
-            is_urgent = forwards or may_be_connected({e for each in abrupt for e in each.virtuals})
+            is_urgent = forwards or may_be_connected({e for each in losses for e in each.virtuals})
         if is_urgent:
             self._walk_tcp()
         with self._lock:
-            self._abrupt -= abrupt
+            tcp.note(tcp.finish(job), State.RETIRED)
 
     def _walk_tcp(self) -> None:
         with self._lock:
-            if not self._is_open() or not (ended := self._ended - backends_of(self._balancer)):
+            if not (job := self.ledger.begin_tcp()).keys:
                 return
-            retired, self._returned = ended & self._retired, set()
+
+        def is_dead(entry: conntrack.TcpEntry) -> bool:
+            return self.ledger.is_dead(job, entry.backend, is_established=entry.is_established)
+
         connected = set[str]()
         with self._ruleset.entered():
-            for batch in conntrack.tcp_entries(ended):
+            for batch in conntrack.tcp_entries(job.keys):
                 with self._lock:
-                    if not self._is_open():
+                    if self._is_closed:
                         return
-                    conntrack.delete_tcp(self._ruleset.netlink, filter(self._is_dead, batch))
-                    connected.update(each.backend for each in batch if not self._is_dead(each))
+                    conntrack.delete_tcp(self._ruleset.netlink, filter(is_dead, batch))
+                    connected.update(each.backend for each in batch if not is_dead(each))
         with self._lock:
-            if self._is_open():
-                done = ended - self._returned - (self._retired - retired)  # or retired behind the walk
-                unused = done - connected
-                self._forget({e for e in self._routes() or () if e.protocol == _TCP and e.backend in unused})
-                self._drop(done)
-
-    def _is_dead(self, entry: conntrack.TcpEntry) -> bool:
-        """Report whether an entry must go. An established one stays while its backend may return."""
-        return entry.backend in (self._retired if entry.is_established else self._ended)
-
-    def _drop(self, backends: set[str]) -> None:
-        for each in (self._withdrawn, self._ended, self._retired):
-            each.difference_update(backends)
+            if unused := self.ledger.tcp.finish(job) - connected:
+                self._usage.forget({each for each in self._routes(_TCP) or () if each.backend in unused})
 
     # The record
 
-    def _routes(self) -> set[Route] | None:
+    def _routes(self, protocol: int) -> set[Route] | None:
         """Return the record's routes. The first reading shows what a previous worker has withdrawn."""
-        routes = self._usage.routes()
-        if routes is not None and self._has_unread_past:
-            self._has_unread_past = False
-            if connected := [each for each in routes if each.protocol == _TCP]:
-                virtuals = {each.address for each in self._balancer.virtuals}
-                own = {e.backend for e in connected if self._balancer.ports or e.frontend in virtuals}
-                self._withdrawn |= own - backends_of(self._balancer)
-        return routes
-
-    def _forget(self, routes: set[Route]) -> None:
-        """End a walk that has deleted the entries of these routes."""
-        returned, self._returned = self._returned or set(), None
-        if self._is_open():
-            self._usage.forget({each for each in routes if each.backend not in returned})
+        if (routes := self._usage.routes()) is None:
+            return None
+        if self.ledger.has_unread_past:
+            self.ledger.inherit(each for each in routes if each.protocol == _TCP)
+        return {each for each in routes if each.protocol == protocol}
 
     def _learn(self) -> None:
         """Complete the record from the table, after an upgrade, an overflow or damage to the rules."""
         with self._lock:
-            if not self._is_open():
+            if self._is_closed:
                 return
             is_complete = self._usage.routes() is not None
             can_learn = not is_complete and self._usage.clear()
         if can_learn and (found := self._read_usage()) is not None:
             with self._lock:
-                if self._is_open():
+                if not self._is_closed:
                     self._usage.complete(*found)
             is_complete = True
         if is_complete:
