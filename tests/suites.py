@@ -163,35 +163,58 @@ _NIGHTLY_PLANS: Final = " ".join(  # the plan `disks`, kernel/test_datapath_bala
 _WITHOUT_SLOW_CHECKS: Final = without(f"{_NIGHTLY_FAULTS} {_NIGHTLY_SIM}")
 _BENCH: Final = (Part("bench", _SMOKES, "-kernel"), Part("bench-esp", _SMOKES, "kernel"))
 _BY_FILE: Final = "--dist loadfile --no-loadscope-reorder"
-_WITHOUT_LABS: Final = [
+_SIMS: Final = " ".join(
+    each
+    for each in (*_COSTLY_UNITS.split(), "explore/test_drawing.py")
+    if each.startswith(("sim/", "explore/"))
+)
+"""These only compute, so they can wait for CPU time while the labs use it all."""
+_UNITS_IN_REAL_TIME: Final = (
     Part("raft", _RAFT, _PLAIN_UNITS, labs=0, options=_PATIENT),  # it mostly waits
-    Part("costly", f"{_COSTLY_UNITS} -{_RAFT}", _PLAIN_UNITS, labs=0, niceness=4, options=_PATIENT),
-    Part("extended", f"explore unit sim {without(_NIGHTLY_SIM)}", "extended", labs=0, niceness=4),
     Part(
-        "fuzz", f"bench faults/chaos fuzz faults/soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}", labs=0, niceness=4
+        "extended", f"explore unit sim {without(f'{_SIMS} {_NIGHTLY_SIM}')}", "extended", labs=0, niceness=4
     ),
-]
-_LATER_DATAPATH: Final = "kernel/test_open_connections.py kernel/test_policy.py kernel/test_repair.py"
+)
+_REPAIR: Final = "kernel/test_repair.py"
+_POLICY: Final = "kernel/test_open_connections.py kernel/test_policy.py"
+_LATER_DATAPATH: Final = f"{_POLICY} {_REPAIR}"
 """These start when `e2e` ends, so that `datapath` does not finish alone."""
 _LABS: Final = [
-    [
-        Part(
-            "kernel",
-            f"attack {_E2E} kernel faults/kills -{_ROTATION} -{_STOCK} {without(_NIGHTLY_ESP)}",
-            "kernel -tools",
-        ),
-        Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=3, options=_BY_FILE),
-        Part("datapath", f"attack faults/hitless kernel faults/kills {without(_LATER_DATAPATH)}", "-kernel"),
-        Part("programs", f"engine kv parity tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
-        Part("root", "unit", "root -extended", options=_PATIENT),
-        Part("datapath-later", f"{_LATER_DATAPATH} {without(_NIGHTLY_E2E)}", "-kernel"),
-    ],
-    # A lab that is short of CPU time drops packets. Each of these two kernels uses one core.
-    [
-        Part("hitless", "faults/hitless", "kernel"),
-        Part("qemu", f"{_STOCK} -{_LOCKDOWN}", "kernel", lab_kernel="qemu"),
-    ],
-    [Part("explore", f"explore {without(_NIGHTLY_PLANS)}", "explore", labs=4, options="--maxschedchunk=1")],
+    Part(
+        "kernel",
+        f"attack {_E2E} kernel faults/kills -{_ROTATION} -{_STOCK} {without(_NIGHTLY_ESP)}",
+        "kernel -tools",
+    ),
+    Part("e2e", f"{_E2E} {without(_NIGHTLY_E2E)}", "-kernel", labs=3, options=_BY_FILE),
+    Part("datapath", f"attack faults/hitless kernel faults/kills {without(_LATER_DATAPATH)}", "-kernel"),
+    Part("programs", f"engine kv parity tools {_WITHOUT_TRAEFIK} {without(_NIGHTLY_E2E)}", "-kernel"),
+    Part("root", "unit", "root -extended", options=_PATIENT),
+    Part("policy", f"{_POLICY} {without(_NIGHTLY_E2E)}", "-kernel"),
+    Part("repair", f"{_REPAIR} {without(_NIGHTLY_E2E)}", "-kernel"),
+    Part(
+        "sims", f"{_SIMS} {without(_NIGHTLY_SIM)}", "-root -explore", labs=0, options=_PATIENT, is_idle=True
+    ),
+]
+_HITLESS: Final = Part("hitless", "faults/hitless", "kernel")
+"""It drops packets if it is short of CPU time, so at most one other kernel may run beside it."""
+_QEMU: Final = Part("qemu", f"{_STOCK} -{_LOCKDOWN}", "kernel", lab_kernel="qemu")
+_EXPLORER: Final = [
+    Part("explore", f"explore {without(_NIGHTLY_PLANS)}", "explore", labs=4, options="--maxschedchunk=1"),
+    Part(
+        "costly",
+        f"{_COSTLY_UNITS} -{_RAFT} {without(_SIMS)}",
+        _PLAIN_UNITS,
+        labs=0,
+        options=_PATIENT,
+        is_idle=True,
+    ),
+    Part(
+        "fuzz",
+        f"bench faults/chaos fuzz faults/soak -{_SMOKES} {_WITHOUT_SLOW_CHECKS}",
+        labs=0,
+        options=_PATIENT,
+        is_idle=True,
+    ),
 ]
 
 TARGETS: Final[dict[str, list[list[Part]]]] = {
@@ -211,9 +234,10 @@ TARGETS: Final[dict[str, list[list[Part]]]] = {
             ),
         ]
     ],
-    "test-extended": [[*_LABS[0], *_WITHOUT_LABS], *_LABS[1:]],
-    "test-extended-labs": _LABS,
-    "test-extended-units": [_WITHOUT_LABS],
+    "test-extended": [[*_LABS, *_UNITS_IN_REAL_TIME], [_HITLESS, _QEMU], _EXPLORER],
+    "test-extended-early": [[_QEMU, *_UNITS_IN_REAL_TIME]],
+    "test-extended-hitless": [[_HITLESS]],
+    "test-extended-labs": [_LABS, _EXPLORER],
     "test-nightly": [
         [
             Part("nightly-esp", _NIGHTLY_ESP, "kernel"),

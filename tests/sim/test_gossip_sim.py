@@ -23,7 +23,7 @@ def all_declared_dead(cluster: Cluster, name: str) -> bool:
     return all(down in (event for _, event in node.events) for node in cluster.nodes.values())
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.extended
 def test_cluster_converges_without_leaks_after_random_faults() -> None:
     """gossip_simulation.py defines the faults and invariants. `make sim` runs more seeds."""

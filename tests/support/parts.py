@@ -9,6 +9,7 @@ from typing import Final
 from swarmnet.cli.lab import kernel
 
 TESTS: Final = Path(__file__).parents[1]
+IDLE_NICENESS: Final = 19
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,8 @@ class Part:
     labs: int = 1
     """How many labs it runs at once, each in a pytest worker. Parts with none never wait for their turn."""
     niceness: int = 0
+    is_idle: bool = False
+    """True if it gets only the CPU time that the others leave, and so runs on beside the later stages."""
     options: str = ""
     needs_esp: bool = False
     """True if even the tests without the marker `kernel` run on a kernel with ESP."""
@@ -75,7 +78,8 @@ class Part:
                 "--",
                 *argv,
             ]
-        return ["nice", "-n", str(self.niceness), *argv, f"--basetemp={temporary / self.name}"]
+        niceness = IDLE_NICENESS if self.is_idle else self.niceness
+        return ["nice", "-n", str(niceness), *argv, f"--basetemp={temporary / self.name}"]
 
 
 def contains(path: str, other: str) -> bool:

@@ -1,5 +1,6 @@
 """The runner of the make targets limits the labs, reports failures, and records where the time goes."""
 
+import os
 import subprocess
 import sys
 
@@ -7,6 +8,7 @@ import pytest
 from tests.support.cpu_time import CpuTime, ProcessTable
 from tests.support.parts import Part
 from tests.support.runner import run, startable
+from tests.support.timeouts import TIMEOUT_S
 
 QUICK = "unit/repo/test_layout.py::test_no_init_file_hides_the_other_roots"
 # The kernel reaps the child, as it does a lab's daemons, so the parent's rusage omits it.
@@ -50,6 +52,18 @@ def test_queued_part_runs_and_empty_part_does_not(tmp_path, capfd):
 @pytest.mark.slow
 def test_part_that_fails_fails_the_target(tmp_path):
     assert not run([[Part("bad", QUICK, options="--no-such-option")]], [], tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [0, 1])
+def test_idle_part_outlasts_its_stage_and_its_result_counts(tmp_path, monkeypatch, status):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    scripts = {"idle": f"cat {pipe}; exit {status}", "next": f"echo done >{pipe}"}
+    monkeypatch.setattr(
+        Part, "command", lambda part, _: ["timeout", str(TIMEOUT_S), "sh", "-c", scripts[part.name]]
+    )
+    stages = [[Part("idle", QUICK, labs=0, is_idle=True)], [Part("next", QUICK)]]
+    assert run(stages, [], tmp_path) == (status == 0)
 
 
 @pytest.mark.slow
