@@ -11,13 +11,15 @@ from pathlib import Path
 
 import pytest
 from tests.sim.cluster import MANAGERS_KEY, NETWORK, pair_key, scope_epochs, set_keys, signed
-from tests.support.timeouts import TIMEOUT_S
+from tests.support.timeouts import NEVER_S, TIMEOUT_S
 from tests.support.waiting import until_notified
 
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.endpoints import public_key
+from swarmnet.core.network.gossip import receipts
 from swarmnet.core.network.gossip.limits import MAX_CONNECTIONS_PER_HOST
 from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.receipts import Applied, Withdrawal
 from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.host.aio.disk_thread import DiskThread
@@ -236,3 +238,23 @@ async def test_each_sync_gets_a_new_challenge_and_each_start_a_new_boot_id(trio:
         writer.transport.abort()
     assert len(challenges) == 3
     assert trio.nodes["a"].members()[0].boot != Trio().nodes["a"].members()[0].boot
+
+
+async def test_receipt_is_given_only_after_the_flows_have_moved(trio: Trio, monkeypatch) -> None:
+    monkeypatch.setattr(receipts, "RECEIPT_WAIT_S", NEVER_S)
+    monkeypatch.setattr(receipts, "LATE_S", 0.01)
+    owner, peer, wanted = trio.nodes["a"], trio.nodes["b"], [Withdrawal("task")]
+    is_moving, have_moved = asyncio.Event(), asyncio.Event()
+
+    async def finish_changes():
+        is_moving.set()
+        await have_moved.wait()
+
+    owner.publish(NETWORK, [signed("a", "10.0.1.3")])
+    await trio.changes["b"].until(lambda: trio.knows("b", "10.0.1.3"))
+    peer.offer_receipts({NETWORK: Applied(peer.shown_versions(NETWORK), frozenset())}, finish_changes)
+    assert owner.await_receipts(NETWORK, wanted, {"c"})
+    await trio.changes["a"].until(lambda: owner.await_receipts(NETWORK, wanted, {"c"}) == {wanted[0]: ("b",)})
+    await is_moving.wait()
+    have_moved.set()
+    await trio.changes["a"].until(lambda: not owner.await_receipts(NETWORK, wanted, {"c"}))
