@@ -4,6 +4,7 @@ server PORT                   answers each request with $TASK, and exits at once
 client HOST PORT SWITCH LOG   starts ten requests a second while the file SWITCH exists, and logs each
 
 For each request, the server first prints a line if $VERBOSE is set, and creates the file $CACHE if that is.
+It begins to listen after $STARTUP_S seconds, by default one.
 While SWITCH.pool exists, the client sends as many requests over open connections, and logs them in LOG.pool.
 While SWITCH.cached exists, it uses the address that HOST last had, without a lookup.
 If $FIRST_ADDRESS is set, a request tries only the first address of HOST.
@@ -49,7 +50,7 @@ def serve(port: int, name: str) -> None:
             connection.sendall(name.encode())
 
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
-    time.sleep(STARTUP_S)
+    time.sleep(float(os.environ.get("STARTUP_S", STARTUP_S)))
     listener = socket.create_server(("", port), backlog=1024)
     while True:
         threading.Thread(target=answer, args=(listener.accept()[0],)).start()

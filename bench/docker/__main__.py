@@ -8,6 +8,7 @@
     image      loading and first starting an image of 300 MB in 30,000 files
     dense      one worker with 20 and with 250 tasks: one more task, listings, and a restart
     requests   failed requests during a drain, an update, a daemon's restart and a power loss
+    pace       the duration of a drain of 10 of 20 replicas, and of an update of two
 
 The contenders take turns at each section, each in a new lab. Docker is the first `dockerd` on PATH.
 out/bench-docker/SECTION-CONTENDER-ROUND has the logs and each lab's own figures.
@@ -32,7 +33,7 @@ from bench.previous_release import ROOT, add_beside, install_release, is_compile
 from bench.report import Report, Target, new_parser, parse, reporting
 
 _CURRENT: Final = Path(sys.executable).parent
-_NO_WORSE: Final = {"docker": Target(1.0, "ratio"), "previous": Target(1.1, "ratio")}
+_NO_WORSE: Final = {"docker": 1.0, "previous": 1.1}
 
 
 class Contender(NamedTuple):
@@ -95,11 +96,12 @@ def compare(report: Report, section: str, contenders: Sequence[Contender], round
         if not peers:
             report.figure(figure.case, figure.unit, ours, figure.at_most)
         for peer in peers:
+            to_peer = Target(figure.ratio or _NO_WORSE[peer.role], "ratio")
             report.figure(
                 f"{figure.case} (beside {peer.name})",
                 figure.unit,
                 ours,
-                _NO_WORSE[peer.role] if figure.no_worse_than == peer.role else figure.at_most,
+                to_peer if figure.no_worse_than == peer.role else figure.at_most,
                 peer=values[peer.role],
                 peer_name=peer.name,
                 in_turns=len(ours) == len(values[peer.role]) == rounds,

@@ -20,6 +20,8 @@ class Figure(NamedTuple):
     at_most: float | None = None
     no_worse_than: str = ""
     """The role of the contender whose value is the target."""
+    ratio: float | None = None
+    """The highest ratio to that value, if not the usual one for the role."""
 
 
 Figures = Iterator[Figure]

@@ -6,7 +6,7 @@ from typing import Final
 
 from bench.availability import app as availability_app
 from bench.availability.measure import measure_outage_s
-from bench.availability.stage import RequestLog, count_failures, note
+from bench.availability.stage import Request, RequestLog, count_failures, note
 from bench.docker.costs import Figure, Figures
 from bench.docker.swarms import Swarm, wait_until
 
@@ -36,8 +36,13 @@ class Traffic:
 
         wait_until(is_steady, f"{replicas} tasks answer all requests")
 
-    def measure(self, case: str, act: Callable[[], object], *, replicas: int, replaced: int) -> Figures:
-        """Count from the start of `act` until `replaced` new tasks have answered and no request fails."""
+    def watch(
+        self, case: str, act: Callable[[], object], *, replicas: int, replaced: int
+    ) -> tuple[list[Request], list[float]]:
+        """Watch from the start of `act` until `replaced` new tasks have answered and no request fails.
+
+        Return the requests, and the time to each new task's first answer.
+        """
         self.wait_until_steady(replicas)
         known, start_s = {"", *(each.server for each in self._log.since(0))}, time.monotonic()
 
@@ -53,10 +58,14 @@ class Traffic:
         for each in requests:
             if each.error:
                 note(f"the request at {each.began_s - start_s:.1f} s failed: {each.error}")
+        return requests, first_answers_s()
+
+    def measure(self, case: str, act: Callable[[], object], *, replicas: int, replaced: int) -> Figures:
+        requests, first_answers_s = self.watch(case, act, replicas=replicas, replaced=replaced)
         yield Figure(f"{case}: failed", "requests", count_failures(requests))
         yield Figure(f"{case}: failures last", "s", measure_outage_s(requests))
-        yield Figure(f"{case}: replaced", "tasks", len(first_answers_s()))
-        yield Figure(f"{case}: replacements serve after", "s", max(first_answers_s(), default=0))
+        yield Figure(f"{case}: replaced", "tasks", len(first_answers_s))
+        yield Figure(f"{case}: replacements serve after", "s", max(first_answers_s, default=0))
 
 
 def measure_requests(swarm: Swarm) -> Figures:

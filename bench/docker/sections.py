@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from bench.docker import costs as docker_costs
 from bench.docker import dense as docker_dense
+from bench.docker import pace as docker_pace
 from bench.docker import requests as docker_requests
 from bench.docker.swarms import DockerSwarm, Swarm, SwarmnetSwarm
 
@@ -29,6 +30,7 @@ SECTIONS: Final = {
     "image": Section(docker_costs.measure_image),
     "dense": Section(docker_dense.measure_dense_host),
     "requests": Section(docker_requests.measure_requests, ("m1", "w1", "w2", "w3")),
+    "pace": Section(docker_pace.measure_pace, ("m1", "w1", "w2", "w3")),
 }
 
 

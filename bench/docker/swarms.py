@@ -52,8 +52,8 @@ class Cost:
         return self.manager + self.worker
 
 
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    eventually(condition, what, _TIMEOUT_S, every_s=0.2)
+def wait_until(condition: Callable[[], object], what: str, every_s: float = 0.2) -> None:
+    eventually(condition, what, _TIMEOUT_S, every_s=every_s)
     note(what)
 
 

@@ -19,7 +19,7 @@ FIGURES: Final = {
     "cni": 4,
     "datapath": 7,
     "dns": 14,
-    "docker": 64,
+    "docker": 67,
     "docker_api": 1,
     "gossip": 25,
     "idle_connections": 1,
