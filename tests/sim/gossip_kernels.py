@@ -100,7 +100,7 @@ class Kernels:
         for withdrawal, drain in wanted.items():
             drain.late = awaited.get(withdrawal, drain.late)
             if withdrawal not in awaited:
-                peers = sorted(node.core._networks[NETWORK].peers)
+                peers = sorted(node.core._networks[NETWORK].peers - self.down)
                 drain.ended_at = self.cluster.now
                 drain.misled = tuple(each for each in peers if drain.endpoint in self.backends[each])
         self.cluster.settle(node)

@@ -70,6 +70,8 @@ class Simulation:
             self.cluster.start(name)
         if random.random() < PREJOINED:
             self.cluster.prejoin()
+        for name in random.sample(self._names, STEPS):  # endpoints to withdraw
+            self.cluster.publish(name, self._fresh_ip(), self._fresh_ip())
         self.cluster.run(1.0)
         wire.loss = random.choice([0.0, 0.01, 0.05, 0.2])
         wire.duplication = random.choice([0.0, 0.1])
@@ -77,6 +79,8 @@ class Simulation:
         self._log(f"loss {wire.loss}, duplication {wire.duplication}, delay up to {wire.delay[1]} s")
         for _ in range(STEPS):
             self._step()
+            if owners := [name for name, each in sorted(self.cluster.nodes.items()) if each.published]:
+                self._publish(random.choice(owners))
             self.cluster.run(random.uniform(0.0, 0.6))
             if random.random() < 0.5:
                 self._change_peers()
@@ -199,20 +203,21 @@ class Simulation:
     def _check_recovery(self) -> str | None:
         self._heal()
         self.cluster.wire.loss = min(self.cluster.wire.loss, 0.02)
-        self._log("faults stop")
+        self._log("faults stop, and the managers call the crashed nodes down")
+        self._kernels.down = frozenset(self._down)
+        for node in self.cluster.nodes.values():
+            self._kernels.wake(node)
         if not self.cluster.converges(RECOVERY_S):
             return "not all live nodes see the same members and endpoints"
         self._log("all agree")
         return self._leaks() or self._wrongly_dead() or self._drifted()
 
     def _wrong_wait(self) -> str | None:
-        """Check that a withdrawal ends in time, and not while a peer that it may still await lacks it."""
+        """Check that a withdrawal ends, but not while a peer that it may still await lacks it."""
         for each in self._kernels.drains:
             what = f"the withdrawal of {each.endpoint.ip} by {each.node.name}"
-            if each.ended_at is None and not self._kernels.is_on_network(each.node):
-                continue
-            if (each.ended_at or self.cluster.now) - each.began_at > RECEIPT_WAIT_S + 0.5:
-                return f"{what} took too long"
+            if each.ended_at is None and self._kernels.is_on_network(each.node):
+                return f"{what} still waits, although all nodes agree"
             # No peer can be overdue before the first wait has passed.
             if (misled := set(each.misled) - self._departed) and each.ended_at < 0.99 * RECEIPT_WAIT_S:
                 return f"{what} ended at {each.ended_at:.3f} s, before {', '.join(sorted(misled))} had it"

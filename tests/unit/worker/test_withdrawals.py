@@ -198,13 +198,17 @@ async def test_receipts_cover_only_what_the_kernel_has(scene):
     assert scene.gossip.offered == {NET: Applied({PEER: 6}, frozenset({service_mark(ENDPOINT.id)}))}
 
 
+@pytest.mark.parametrize("is_dead", [True, False])
 @pytest.mark.parametrize("is_announced", [True, False])
-async def test_silent_peer_keeps_its_backend_only_during_an_announced_restart(scene, is_announced):
+async def test_silent_peer_keeps_its_backend_only_during_an_announced_restart(scene, is_announced, is_dead):
     def announce(assignment):
         assignment.networks[0].peers[0].down = is_announced
 
     await started(scene)
-    scene.gossip.remote = scene.gossip.alive = ()
+    if is_dead:
+        scene.gossip.remote = scene.gossip.alive = ()
+    else:
+        scene.gossip.unresponsive = lambda: frozenset({PEER})
     await scene.step(task(NET), edit=announce)
     assert (str(SIBLING.ip) in scene.backends()) is is_announced
     assert (scene.network.next_deadline(scene.now) == scene.now + TRUST_S) is is_announced
