@@ -156,6 +156,7 @@ _NIGHTLY_PLANS: Final = " ".join(  # the plan `disks`, kernel/test_datapath_bala
     f"explore/test_explore.py::test_actions_and_faults_break_no_invariant[{each}]"
     for each in (
         *("absences", "connections", "loss", "quorum", "sole-manager", "stalled-managers"),
+        "interludes",  # the plans `deploys` and `maintenance`
         *("fallback", "router"),  # test_underlays.py and test_home_router.py in e2e
     )
 )

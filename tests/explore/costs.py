@@ -11,6 +11,7 @@ _SECONDS: Final = {
     7: ("check", "root rotate", "node demote", "trial clients", "task fail"),
     10: ("connections drain", "connections inherit", "disk named", "node maintain"),
     12: ("first packet", "node drain", "service evict", "service roll", "block esp", "service forward"),
+    13: ("first connection", "service shrink", "address reuse"),
     15: ("service strand", "shutdown watched", "silent", "trial pacing", "trial placement"),
     20: ("node retire", "volume lose", "block", "node promote", "swarm restore", "renumber"),
     25: ("swarm restore-late", "connections judge", "task hang", "drain beside", "drain twice"),

@@ -4,7 +4,8 @@ from collections.abc import Callable, Iterator
 
 from tests.explore import restart_drills, sick_drills, volume_drills, workload
 from tests.explore.actions.action import ACTIONS, Dice
-from tests.explore.actions.services import draw_addresses, draw_replacement, mount, new_volume
+from tests.explore.actions.interludes import draw_interlude
+from tests.explore.actions.services import draw_addresses, draw_mesh_port, draw_replacement, mount, new_volume
 from tests.explore.model.state import SERVICES, STACK, Model, Service, require
 
 Drill = Callable[[Dice, Model], Iterator[str]]
@@ -33,6 +34,22 @@ def restart_slowly(dice: Dice, model: Model) -> Iterator[str]:
     """Announce a restart, and stay away for longer than a silent worker may."""
     yield f"restart {dice.pick(model.setup.workers)} stop"
     yield f"wait {4 * model.setup.heartbeat_s}"
+
+
+def hold_up(dice: Dice, model: Model) -> Iterator[str]:
+    """Stall or restart workers that have clients, during a scale-down and during watched work."""
+    (name, client), host = dice.sample(SERVICES, 2), dice.pick(model.setup.remote_workers)
+    words = f"--network=name={dice.pick(model.networks)} --allow-from=* --check-port"
+    yield from (f"service rm {each}" for each in (name, client) if each in model.services)
+    yield f"service create {client} {words} --mode=global"
+    yield f"service create {name} {words} --replicas=4 --publish={draw_mesh_port(dice, model)}"
+    yield "check"
+    fault, ending = dice.pick([(f"pause {host} worker", "resume"), (f"restart {host} stop", "start")])
+    yield from (fault, f"service update {name} --replicas=3", "wait 4", f"{ending} {host} worker")
+    works = f"service roll {name}", f"service roll {name} stop-first", f"service shrink {name}"
+    work = dice.pick([*works, f"node drain {host}", f"shutdown watched {host}"])
+    yield work + draw_interlude(dice, model, "" if work in works else host, share=1)
+    yield from [f"node update {host} --availability=active"] * work.startswith("node drain")
 
 
 def revoke(dice: Dice, model: Model) -> Iterator[str]:
@@ -154,13 +171,14 @@ def schedule(dice: Dice, model: Model, rounds: int) -> list[tuple[int, Drill]]:
     if model.setup.esp:  # these seeds are few and slow, so their drills come early
         failures = dice.pick(restart_drills.DRILLS)
         sick = [(dice.randrange(rounds), e) for e in sick_drills.choose(dice, model) if model.setup.disks]
-        return [(0, rotate_twice), (0, restart_alone), (0, failures), (min(1, rounds - 1), revoke), *sick]
+        later = [(min(1, rounds - 1), each) for each in (hold_up, revoke)]
+        return [(0, rotate_twice), (0, restart_alone), (0, failures), *later, *sick]
     early = (0, reverse), (dice.randrange(min(rounds, 3)), restart_alone)  # they need the opening's settings
     early += tuple((dice.randrange(min(rounds, 6)), each) for each in restart_drills.DRILLS)
     others = restart_slowly, revoke, interrupt, rotate_twice, work_without, drain, retire, overlap, hand_over
     others += (repair_alone,) * (not model.setup.emulated)
     others += tuple(dice.sample(volume_drills.DRILLS, dice.randint(1, 2)))
     on_stores = volume_drills.lose_writer if dice.chance(0.7) else volume_drills.move_without_copies
-    others += on_stores, volume_drills.keep_quorum
+    others += on_stores, volume_drills.keep_quorum, hold_up
     others += tuple(sick_drills.choose(dice, model))
     return [*early, *((dice.randrange(rounds), each) for each in others)]

@@ -35,6 +35,7 @@ from tests.explore.actions import (  # noqa: F401  they register
     keys,
     lookups,
     networks,
+    newcomers,
     nodes,
     paths,
     power,

@@ -8,6 +8,7 @@ from tests.explore import plan as plans
 from tests.explore import sick_drills, workload
 from tests.explore.actions.action import ACTIONS
 from tests.explore.costs import cost_s
+from tests.explore.model.interludes import split_interlude
 from tests.explore.model.state import Model, Setup
 from tests.explore.plan import CHECK, Plan
 
@@ -26,7 +27,7 @@ def twenty_minutes(first):
             verb, words = (CHECK, ()) if line == CHECK else (plans.split(line)[0].verb, plans.split(line)[1])
             if (left_s := left_s - cost_s(verb, *words)) < 0:
                 return
-            yield verb, checked, model
+            yield verb, words, checked, model
             model = plans.after(model, line)
             checked = model if line == CHECK else checked
 
@@ -37,10 +38,11 @@ def measure(runs):
     for run in range(runs):
         lines = list(twenty_minutes(100 * run))
         counts["verbs"] += len({verb for verb, *_ in lines})
-        for verb, checked, model in lines:
+        for verb, words, checked, model in lines:
             if verb != CHECK:
                 counts["failures without a leader"] += verb == "task fail"
-                counts["changes during faults"] += bool(model.faults) and not ACTIONS[verb].is_fault
+                meets_fault = bool(model.faults or split_interlude(words)[1])
+                counts["changes during faults"] += meets_fault and not ACTIONS[verb].is_fault
             elif model.changes.faults:
                 counts["faulty rounds"] += 1
                 for need in (workload.called, workload.published, workload.guarded):

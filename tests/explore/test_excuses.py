@@ -5,6 +5,7 @@ import re
 import socket
 from collections import Counter
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from tests.explore.model.causes import Cause, Change, Life, Step
 from tests.explore.model.excuses import TABLE, Pace
 from tests.explore.model.exemptions import EXEMPTIONS
 from tests.explore.model.history import Round, mtu_range
+from tests.explore.model.interludes import given_up_at
 from tests.explore.model.judge import Judge, Reading, Result, is_informed, unreported_losses
 from tests.explore.model.lossy_links import excess_losses
 from tests.explore.model.names import Reply, all_lookups
@@ -82,6 +84,7 @@ def test_every_function_that_consults_faults_is_listed_or_excuses_nothing():
         "invariants.evidence.rulings",
         "model.causes.of_faults",
         "model.history.faults",
+        "model.interludes.expect",
         "model.restarts._are_separated",
         "model.restarts._runs",
         "model.volumes._require_place",
@@ -146,6 +149,68 @@ def test_a_delay_of_50_ms_excuses_nothing(host):
 def test_a_loss_is_excused_only_on_its_paths_and_for_its_time(lines, lives, address, excused):
     round_ = round_of(lines, *lives)
     assert [at for at in (9, 13, 18, 30, 52, 65) if accepts(round_, address, at)] == excused
+
+
+SCALED = "service update sa --replicas=1"
+
+
+@pytest.mark.parametrize(
+    ("lines", "stopped", "fields", "excused"),
+    [
+        (f"pause w3 worker; {SCALED}; wait 10; resume w3 worker", 12, {}, False),
+        (f"restart w3 stop; {SCALED}; wait 6; start w3 worker", 12, {}, False),
+        (f"kill w1 worker; start w1 worker; {SCALED}", 12, {}, False),
+        (f"pause w3 worker; wait 10; resume w3 worker; wait 6; {SCALED}", 26, {}, False),
+        (f"pause w3 worker; {SCALED}", 24, {}, False),
+        (f"pause w3 worker; {SCALED}", 26, {}, True),
+        (f"pause w3 worker; {SCALED}", 20, {"marked_down": frozenset(["w3"])}, True),
+        ("pause w3 worker; task crash sa 0", 12, {}, True),
+        (f"impair w3 gossip 0.5 0; {SCALED}", 12, {}, True),
+    ],
+)
+def test_an_absent_worker_excuses_no_planned_stop_until_its_wait_ends(lines, stopped, fields, excused):
+    round_ = round_of(lines, replace(ENDED, alive=stopped, gone=stopped), **fields)
+    assert accepts(round_, VIRTUAL, stopped + 1) == excused
+
+
+@pytest.mark.parametrize(
+    ("lines", "address", "excused"),
+    [(SCALED, VIRTUAL, False), (SCALED, ON_W1, True), ("task crash sa 0", VIRTUAL, True)],
+)
+def test_another_service_answers_no_balanced_request_after_a_planned_stop(lines, address, excused):
+    assert accepts(round_of(f"pause w3 worker; {lines}", ENDED), address, 13, "c1 80 10.0.0.3") == excused
+
+
+@pytest.mark.parametrize(
+    ("back", "setup", "load", "at"),
+    [
+        (10, Setup(heartbeat_s=20), 1, inf),
+        (12, Setup(), 1, 15),
+        (10, Setup(), 8, 15),
+        (10, Setup(emulated=True, heartbeat_s=20), 1, 15),
+    ],
+)
+def test_an_interlude_excuses_requests_only_after_a_wait_that_has_run_out(back, setup, load, at):
+    assert given_up_at(0, back, setup, load) == at
+
+
+def test_an_interlude_ends_with_its_line():
+    round_ = round_of("service shrink sa --stall=w3:7")
+    assert [(e.cause.host, e.until) for e in round_.excuses if e.row.name == "resolver hangs"] == [("w3", 10)]
+
+
+@pytest.mark.parametrize(("serving", "excused"), [(14, False), (21, True)])
+def test_a_new_node_knows_the_way_back_unless_its_wait_has_ended(serving, excused):
+    new = Life("a3", "sa", "w4", checks_port=True, created=10, serving=serving)
+    assert accepts(round_of("pause w3 worker; service update sa --replicas=3", new), VIRTUAL, 22) == excused
+
+
+@pytest.mark.parametrize(
+    ("restart", "excused"), [("kill w1 worker", [13, 18]), ("restart w1 stop", [13, 18, 28])]
+)
+def test_a_host_that_is_lost_during_a_restart_is_avoided_when_the_trust_ends(restart, excused):
+    round_ = round_of(f"{restart}; {CUT}")
+    assert [at for at in (13, 18, 28, 30) if accepts(round_, VIRTUAL, at)] == excused
 
 
 @pytest.mark.parametrize(
@@ -219,6 +284,9 @@ def test_only_a_timed_row_outlasts_node_wait():
         (CUT, "tasks.sa", [], "NXDOMAIN", []),
         (CUT, "tasks.sa", [ON_W2, "10.0.0.3"], "NOERROR", []),
         ("kill w1 worker", "tasks.sa", [ON_W2], "NOERROR", [13, 30]),
+        ("restart w1 kill", "tasks.sa", [ON_W2], "NOERROR", [13, 30]),
+        ("restart w1 stop", "tasks.sa", [ON_W2], "NOERROR", [30]),
+        ("restart w1 stop; wait 4; start w1 worker", "tasks.sa", [ON_W2], "NOERROR", []),
         ("kill w1 worker", "sa.1", [], "NXDOMAIN", []),
         ("service update sa --force", "sa", [], "NXDOMAIN", []),
         (CUT, "sc", [], "NXDOMAIN", [9, 13, 30]),

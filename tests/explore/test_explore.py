@@ -29,7 +29,7 @@ COUNTED = {
     ],
     "encryption": ["encryptions"],
     "absences": ["silences judged", "requests answered beside dead paths", "second writers reported"],
-    "maintenance": ["requests answered in evictions"],
+    "maintenance": [f"requests answered in evictions beside a {each}" for each in ("stall", "restart")],
     "data": [
         "evictions judged",
         "returns to data",
@@ -60,6 +60,7 @@ COUNTED = {
         "unchanged deploys",
         "unhealthy tasks replaced",
         "probes beside unready tasks",
+        "requests answered in updates beside a stall",
     ],
     "cluster": [
         "daemons upgraded",
@@ -99,6 +100,18 @@ COUNTED = {
         "stateful replacements judged",
     ],
     "loss": ["lossy links named", "conditions judged"],
+    "interludes": [
+        *(
+            f"requests answered in {work} beside a {each}"
+            for work in ("updates", "scale-downs", "evictions")
+            for each in ("stall", "restart")
+        ),
+        "first connections",
+        "requests beside a reused address",
+        "updates held for restarts",
+        "awaited nodes named",
+    ],
+    "renewals": ["first connections"],
 }
 """What each plan must have judged."""
 FIRST = ["hosts", "engine", "deploys", "disks", "encryption", "maintenance", "data", "restarts"]

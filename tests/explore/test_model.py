@@ -226,6 +226,11 @@ def test_silent_tasks_count_only_through_their_stand_ins(options, counts):
         ("--replicas=3", False, 1, False),
         ("--replicas=3 --update-parallelism=0", False, 1, True),
         ("--replicas=3 --update-parallelism=0", False, 0, False),
+        ("--replicas=7", False, 5, False),
+        ("--replicas=8", False, 6, True),
+        ("--replicas=8", False, 5, False),
+        ("--replicas=8 --update-parallelism=3", False, 5, True),
+        ("--replicas=8 --stateful", False, 6, False),
     ],
 )
 def test_eviction_follows_the_update_settings_and_keeps_a_task(options, overlaps, other_slots, allowed):

@@ -18,7 +18,8 @@ STOPPING = replace(ENDED, alive=14, gone=14)
         ("wait 1", NEW, Times(unchecked=12), ON_W1, []),
         ("wait 1", replace(NEW, checks_port=False), Times(unchecked=12), VIRTUAL, []),
         ("wait 1", STOPPING, Times(signalled=12), VIRTUAL, [13]),
-        ("kill w3 worker", STOPPING, Times(signalled=12), VIRTUAL, []),
+        ("kill w3 worker", STOPPING, Times(signalled=12), VIRTUAL, [13]),
+        ("kill w3 worker", replace(STOPPING, alive=26, gone=26), Times(signalled=12), VIRTUAL, []),
     ],
 )
 def test_a_balancer_chooses_a_task_only_while_it_serves(lines, life, times, address, wrong):

@@ -5,9 +5,11 @@ from typing import TYPE_CHECKING
 
 from tests.explore.actions.action import Action, Dice, require_calm
 from tests.explore.actions.hosts import ManagersAway
+from tests.explore.actions.interludes import draw_interlude, expect_interlude
 from tests.explore.actions.nodes import SetAvailability
 from tests.explore.actions.power import ShutDown
 from tests.explore.actions.services import draw_replacement
+from tests.explore.model.interludes import split_interlude
 from tests.explore.model.state import PORT_KEYS, Model, require
 
 if TYPE_CHECKING:
@@ -20,9 +22,8 @@ def _draw_crowd(dice: Dice, model: Model, host: str) -> tuple[str, list[str]]:
         return dice.pick(model.services), []
     rule, order = f"node.hostname=={host}", dice.pick(["start-first", "stop-first"])
     words = f"--network=name={dice.pick(model.networks)} --allow-from=* --check-port --constraint={rule}"
-    words += (
-        f" --replicas={dice.randint(1, 3)} --update-order={order} --update-parallelism={dice.randint(0, 2)}"
-    )
+    replicas = dice.pick([1, 1, 2, 2, 3, 3, 8])  # a quarter of the last is more than one
+    words += f" --replicas={replicas} --update-order={order} --update-parallelism={dice.randint(0, 2)}"
     words += " --stateful" * (order == "stop-first" and dice.chance(0.4, "stateful"))
     key = dice.pick(each for each in PORT_KEYS if not model.publisher(each)[0])  # so that it has clients
     words += f" --publish=published={key.number},protocol={key.protocol},target=80,mode=ingress,"
@@ -32,23 +33,27 @@ def _draw_crowd(dice: Dice, model: Model, host: str) -> tuple[str, list[str]]:
 
 
 class Drain(Action):
-    """`node drain HOST` drains with --wait."""
+    """`node drain HOST [INTERLUDE]` drains with --wait."""
 
     verb, weight, feature = "node drain", 2.5, "drains"
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
         host = dice.pick(model.setup.workers)
-        yield from (*_draw_crowd(dice, model, host)[1], f"{self.verb} {host}")
+        yield from (
+            *_draw_crowd(dice, model, host)[1],
+            f"{self.verb} {host}{draw_interlude(dice, model, host)}",
+        )
         yield from [f"node update {host} --availability=active"] * dice.chance(0.7)
 
-    def expect(self, model: Model, host: str) -> None:
+    def expect(self, model: Model, host: str, *words: str) -> None:
         require_calm(model)
+        require(not expect_interlude(model, words, host))
         SetAvailability().expect(model, host, "--availability=drain")
 
-    def perform(self, swarm: Swarm, host: str) -> dict[str, int]:
+    def perform(self, swarm: Swarm, host: str, *words: str) -> dict[str, int]:
         from tests.explore.driver import evictions
 
-        return evictions.drain(swarm, host)
+        return evictions.drain(swarm, host, split_interlude(words)[1])
 
 
 class Evict(Action):
@@ -106,7 +111,7 @@ class Strand(Action):
 
 
 class WatchShutdown(ShutDown):
-    """`shutdown watched HOST [unmanaged]` shuts a worker down, with that word after killing the managers."""
+    """`shutdown watched HOST [unmanaged] [INTERLUDE]` shuts a worker down. The word kills the managers."""
 
     verb, weight = "shutdown watched", 4
 
@@ -114,17 +119,19 @@ class WatchShutdown(ShutDown):
         host = dice.pick(model.setup.workers)
         yield from (
             *_draw_crowd(dice, model, host)[1],
-            f"{self.verb} {host}{' unmanaged' * dice.chance(0.25)}",
+            f"{self.verb} {host}{' unmanaged' * dice.chance(0.25)}{draw_interlude(dice, model, host)}",
         )
 
-    def expect(self, model: Model, host: str, unmanaged: str = "") -> None:
+    def expect(self, model: Model, host: str, *words: str) -> None:
         require_calm(model)
-        if unmanaged:
+        if expect_interlude(model, words, host):
             ManagersAway().expect(model)
         super().expect(model, host)
 
-    def perform(self, swarm: Swarm, host: str, unmanaged: str = "") -> dict[str, int]:
+    def perform(self, swarm: Swarm, host: str, *words: str) -> dict[str, int]:
         from tests.explore.driver import evictions
+
+        unmanaged, interlude = split_interlude(words)
 
         def shut_down() -> None:
             if unmanaged:
@@ -132,7 +139,8 @@ class WatchShutdown(ShutDown):
             ShutDown().perform(swarm, host)
 
         keeps_managers = not unmanaged and host in swarm.model.setup.remote_workers
-        return evictions.shut_down(swarm, host, swarm.model.replaceable(host) * keeps_managers, shut_down)
+        moving = swarm.model.replaceable(host) * keeps_managers
+        return evictions.shut_down(swarm, host, moving, shut_down, interlude)
 
-    def undo(self, host: str, _unmanaged: str = "") -> str:
+    def undo(self, host: str, *_words: str) -> str:
         return super().undo(host)

@@ -5,7 +5,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from tests.explore.actions.action import Action, Dice, require_calm
+from tests.explore.actions.interludes import draw_interlude, expect_interlude
 from tests.explore.actions.services import PORT_CHECK, _store
+from tests.explore.model.interludes import split_interlude
 from tests.explore.model.state import EngineState, Kind, Model, require
 
 if TYPE_CHECKING:
@@ -54,33 +56,56 @@ class BreakService(Action):
 
 
 class RollService(Action):
-    """`service roll NAME` replaces the tasks start-first, with a health check. No request may fail."""
+    """`service roll NAME [stop-first] [INTERLUDE]` replaces the tasks, with a health check.
+
+    The order is start-first without that word, and with it one task at a time. No request may fail.
+    """
 
     verb, weight, feature = "service roll", 2, "health"
 
     def draw(self, dice: Dice, model: Model) -> Iterator[str]:
-        yield f"{self.verb} {dice.pick(model.services)}"
+        order = " stop-first" * dice.chance(0.5)
+        yield f"{self.verb} {dice.pick(model.services)}{order}{draw_interlude(dice, model)}"
 
-    def expect(self, model: Model, name: str) -> None:
+    def expect(self, model: Model, name: str, *words: str) -> None:
         _require_tasks_on_sound_workers(model, name)
-        service = model.services[name]
+        service, stops_first = model.services[name], bool(expect_interlude(model, words))
         require(not service.dnsrr and not service.has_host_port)
-        checked = replace(service, start_first=True, checks_port=True, checks_often=False)
-        require(checked.starts_first)
+        checked = replace(service, start_first=not stops_first, checks_port=True, checks_often=False)
+        require(model.task_count(service) > 1 if stops_first else checked.starts_first)
+        checked.parallelism = 1 if stops_first else service.parallelism
         _store(model, name, replace(checked, forced=model.next_serial()))
 
-    def perform(self, swarm: Swarm, name: str) -> dict[str, int]:
-        from tests.explore.driver import requests
+    def perform(self, swarm: Swarm, name: str, *words: str) -> dict[str, int]:
+        from tests.explore.driver import rollouts
 
-        def update() -> None:
-            options = "--force", "--update-order=start-first", *PORT_CHECK
-            swarm.command("service", "update", "-d", name, *options)
-            swarm.settle()
+        stops_first, interlude = split_interlude(words)
+        order = "stop-first --update-parallelism=1" if stops_first else "start-first"
+        return rollouts.update(
+            swarm, name, ["--force", *f"--update-order={order}".split(), *PORT_CHECK], interlude
+        )
 
-        routes = requests.working_routes(swarm, requests.await_calm(swarm), lambda each: each.service == name)
-        return {
-            requests.ANSWERED: requests.none_may_fail(swarm, "start_first_loses_no_request", routes, update)
-        }
+
+class ShrinkService(Action):
+    """`service shrink NAME [INTERLUDE]` halves the replicas. No request may fail."""
+
+    verb, weight = "service shrink", 1
+
+    def draw(self, dice: Dice, model: Model) -> Iterator[str]:
+        yield f"{self.verb} {dice.pick(model.services)}{draw_interlude(dice, model, share=0.9)}"
+
+    def expect(self, model: Model, name: str, *words: str) -> None:
+        require_calm(model)
+        require(not expect_interlude(model, words))
+        require((service := model.services.get(name)) and (service.replicas or 0) > 1)
+        require(not service.has_host_port)
+        _store(model, name, replace(service, replicas=service.replicas // 2))
+
+    def perform(self, swarm: Swarm, name: str, *words: str) -> dict[str, int]:
+        from tests.explore.driver import rollouts
+
+        replicas = swarm.model.services[name].replicas // 2
+        return rollouts.shrink(swarm, name, replicas, split_interlude(words)[1])
 
 
 class ForwardPort(Action):

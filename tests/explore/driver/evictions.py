@@ -8,8 +8,9 @@ from tests.explore.driver import quorum, requests, volumes, waits
 from tests.explore.driver.failure import require_none
 from tests.explore.driver.swarm import Swarm
 from tests.explore.driver.visitor import is_running, tasks_of, visitor
+from tests.explore.model.interludes import Interlude
 from tests.explore.model.routes import Route
-from tests.explore.model.slots import Run, eviction_mistake, serves_throughout
+from tests.explore.model.slots import Run, eviction_mistake, moved_at_once, serves_throughout
 
 from swarmnet.api.v1 import types_pb2 as types
 
@@ -20,7 +21,7 @@ _AFTERMATH_S: Final = 1.0
 """How long the requests go on, to meet any balancer that still has an ended task."""
 
 
-def drain(swarm: Swarm, host: str) -> dict[str, int]:
+def drain(swarm: Swarm, host: str, interlude: Interlude | None) -> dict[str, int]:
     """Drain a node. When the command returns, its tasks have ended and their replacements run."""
     moving = [name for name, each in swarm.model.services.items() if each.replicas]
 
@@ -30,7 +31,9 @@ def drain(swarm: Swarm, host: str) -> dict[str, int]:
         staying = [f"{each} still runs" for each in swarm.journal.alive() if each.host == host]
         require_none("drains_are_awaited", [*staying, *_unmoved(swarm, host, moving)])
 
-    return _watch(swarm, host, moving, change, lambda each: each.source.host != host or not each.source.owner)
+    return _watch(
+        swarm, host, moving, change, lambda e: e.source.host != host or not e.source.owner, interlude
+    )
 
 
 def vacate(swarm: Swarm, host: str, change: Callable[[], None]) -> dict[str, int]:
@@ -43,14 +46,16 @@ def bar(swarm: Swarm, name: str, host: str, command: str) -> dict[str, int]:
     return _watch(swarm, host, [name], lambda: swarm.command(*command.split()), lambda e: e.service == name)
 
 
-def shut_down(swarm: Swarm, host: str, moving: Collection[str], act: Callable[[], None]) -> dict[str, int]:
+def shut_down(
+    swarm: Swarm, host: str, moving: Collection[str], act: Callable[[], None], interlude: Interlude | None
+) -> dict[str, int]:
     """Shut a host down. The moves must not wait until it is marked down."""
 
     def change() -> None:
         act()
         require_none("replaceable_tasks_leave", not_leaving(swarm, host, moving))
 
-    return _watch(swarm, host, moving, change, lambda each: host not in (each.source.host, each.via))
+    return _watch(swarm, host, moving, change, lambda e: host not in (e.source.host, e.via), interlude)
 
 
 def not_leaving(swarm: Swarm, host: str, names: Collection[str]) -> list[str]:
@@ -103,6 +108,7 @@ def _watch(
     moving: Collection[str],
     change: Callable[[], object],
     lasts: Callable[[Route], bool],
+    interlude: Interlude | None = None,
 ) -> dict[str, int]:
     """Make a change that moves these services off the host, under requests from the clients that last."""
     placement, earlier = requests.await_calm(swarm), len(swarm.journal.runs())
@@ -123,13 +129,15 @@ def _watch(
         waits.until_none(swarm, "evictions_end", unfinished)
         time.sleep(_AFTERMATH_S)
 
-    routes = requests.working_routes(swarm, placement, is_promised)
-    answered = requests.none_may_fail(swarm, "evictions_lose_no_request", routes, move)
+    routes = requests.working_routes(swarm, placement, is_promised, interlude)
+    answered = requests.none_may_fail(swarm, "evictions_lose_no_request", routes, move, interlude)
     runs = [each for each in swarm.journal.runs()[earlier:] if each.slot.service in moving]
     require_none(
         "evictions_follow_the_update_settings", [e for name in moving for e in _mistakes(swarm, name, runs)]
     )
-    return {"requests answered in evictions": answered, "evictions judged": len(runs)}
+    return requests.count("requests answered in evictions", answered, interlude) | {
+        "evictions judged": len(runs)
+    }
 
 
 def _tasks_on(swarm: Swarm, host: str) -> set[str]:
@@ -150,5 +158,7 @@ def _mistakes(swarm: Swarm, name: str, runs: Sequence[Run]) -> Iterator[str]:
     new = (each for each in tasks_of(swarm, name) if each.meta.id in own)
     starts = [(each.meta.created_at.ToNanoseconds(), each.started_at.ToNanoseconds()) for each in new]
     most = max((sum(created <= at < healthy for created, healthy in starts) for at, _ in starts), default=0)
-    if 0 < service.parallelism < most:
+    if 0 < (share := moved_at_once(service)) < most:
         yield f"{name} started {most} replacements at once"
+    if service.parallelism < share <= len(own) and most < share:
+        yield f"{name} started only {most} replacements at once, not {share}"

@@ -7,18 +7,22 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from tests.explore.driver import waits
+from tests.explore.driver import interludes, waits
 from tests.explore.driver.failure import Stuck
 from tests.explore.driver.prober import Probe, Prober
 from tests.explore.driver.swarm import Swarm
 from tests.explore.invariants.reports import await_green
+from tests.explore.model.interludes import Interlude
 from tests.explore.model.routes import Flow, Route, all_routes
 from tests.explore.model.state import Placement
 
-ANSWERED: Final = "requests answered in start-first updates"
+ANSWERED: Final = "requests answered in updates"
 _ROUTES: Final = 8
+_FROZEN_ROUTES: Final = 3
 _TICK_S: Final = 0.1
 _REPLY_S: Final = 5.0
+_AFTERMATH_S: Final = 1.0
+"""How long the requests go on after an interlude, to meet a worker that is catching up."""
 
 
 def await_calm(swarm: Swarm) -> Placement:
@@ -28,14 +32,31 @@ def await_calm(swarm: Swarm) -> Placement:
     return swarm.settle()
 
 
-def none_may_fail(swarm: Swarm, invariant: str, routes: Sequence[Route], change: Callable[[], object]) -> int:
-    """Make the change under requests, and return their number. Raise Stuck if any has no answer."""
+def none_may_fail(
+    swarm: Swarm,
+    invariant: str,
+    routes: Sequence[Route],
+    change: Callable[[], object],
+    interlude: Interlude | None = None,
+) -> int:
+    """Make the change under requests, and return their number. Raise Stuck unless their service answers."""
+    probes = during(swarm, routes, change, interlude)
+    if failed := [*_strangers(swarm, probes), *_failures(probes)]:
+        raise Stuck(invariant, f"{len(failed)} of {len(probes)} failed: {'; '.join(failed[:5])}")
+    return len(probes)
+
+
+def during(
+    swarm: Swarm, routes: Sequence[Route], change: Callable[[], object], interlude: Interlude | None
+) -> list[Probe]:
+    """Make the change under requests, and return those that count."""
     prober, timeout_s = Prober(), swarm.limit_s(_REPLY_S)
-    stopping = threading.Event()
+    stopping, setup = threading.Event(), swarm.model.setup
+    tick_s = _TICK_S if interlude and not (setup.emulated or setup.qemu) else swarm.limit_s(_TICK_S)
 
     def send() -> list[Probe]:
         probes = []
-        while not stopping.wait(swarm.limit_s(_TICK_S)):
+        while not stopping.wait(tick_s):
             for route in routes:
                 prober.launch(Probe(route, timeout_s))
             probes += prober.collect(_TICK_S)
@@ -44,23 +65,43 @@ def none_may_fail(swarm: Swarm, invariant: str, routes: Sequence[Route], change:
     with ThreadPoolExecutor(1) as pool:
         sending = pool.submit(send)
         try:
-            change()
+            given_up = interludes.beside(swarm, interlude, change)
+            time.sleep(_AFTERMATH_S * bool(interlude))
         finally:
             stopping.set()
-    if failed := _failures(probes := sending.result()):
-        raise Stuck(invariant, f"{len(failed)} of {len(probes)} failed: {'; '.join(failed[:5])}")
-    return len(probes)
+    return [each for each in sending.result() if each.sent_at < given_up]
 
 
-def working_routes(swarm: Swarm, placement: Placement, selects: Callable[[Route], object]) -> list[Route]:
-    """Return a sample of the selected, allowed routes to other services, once they answer."""
+def _strangers(swarm: Swarm, probes: Sequence[Probe]) -> list[str]:
+    """Describe the requests to a service that none of its tasks has answered."""
+    owners = {each.task: each.slot.service for each in swarm.journal.runs()}
+    answers = ((e.target, e.reply.split()[0]) for e in probes if e.reply and e.target.service)
+    return [
+        f"{e}: {task} of {owners.get(task)} answers" for e, task in answers if owners.get(task) != e.service
+    ]
+
+
+def count(name: str, answered: int, interlude: Interlude | None) -> dict[str, int]:
+    return {name: answered} | ({f"{name} beside a {interlude.noun}": answered} if interlude else {})
+
+
+def working_routes(
+    swarm: Swarm, placement: Placement, selects: Callable[[Route], object], interlude: Interlude | None = None
+) -> list[Route]:
+    """Return a sample of the selected, allowed routes to other services, once they answer.
+
+    It begins with virtual IPs and published ports that the interlude's host balances.
+    """
     routes = [
         each
         for each in all_routes(swarm.model, placement)
         if each.service not in ("", each.source.owner) and each.flow is Flow.NEW and selects(each)
     ]
     allowed = [each for each in routes if each.servers and each.verdict(swarm.model).passes]
-    chosen, prober = random.sample(allowed, min(_ROUTES, len(allowed))), Prober()
+    random.shuffle(allowed)
+    frozen = [each for each in allowed if interlude and (each.via or each.source.host) == interlude.host]
+    first = [e for e in frozen if e.via][:_FROZEN_ROUTES] + [e for e in frozen if not e.via][:_FROZEN_ROUTES]
+    chosen, prober = list(dict.fromkeys(first + allowed))[:_ROUTES], Prober()
     # A task without a health check may not be listening yet.
     waits.until_none(
         swarm,

@@ -306,7 +306,7 @@ class Swarm:
             host, service, id_ = listing.nodes[task.node_id].hostname, task.spec.name, task.meta.id
             addresses = self._addresses(task.attachments, listing)
             in_order = {each: addresses[each] for each in self.model.services[service].networks}
-            namespace = self._namespace(host, f"/run/swarmnet/netns/t-{id_[:12]}")
+            namespace = self.sandbox(host, id_)
             name, ingress = f"{service}.{task.slot or task.node_id}", tuple(addresses.get("ingress", ()))
             tasks.append(Endpoint(id_, name, service, host, in_order, namespace, ingress))
         virtual_ips = {e.spec.name: self._addresses(e.virtual_addresses, listing) for e in listing.services}
@@ -319,6 +319,9 @@ class Swarm:
             Endpoint(name, name, "", name, {"": [address]}, path) for name, address, path in clients
         )
         return Placement((*sorted(tasks, key=str), *self._connected()), virtual_ips, hosts)
+
+    def sandbox(self, host: str, task: str) -> str:
+        return self._namespace(host, f"/run/swarmnet/netns/t-{task[:12]}")
 
     def _namespace(self, host: str, path: str = "") -> str:
         return self.lab.network_namespace(self.lab.host(host), path)

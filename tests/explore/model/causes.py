@@ -110,6 +110,9 @@ def of_faults(steps: Sequence[Step]) -> list[Cause]:
             last = next((each for each in steps[at:] if fault not in each.model.faults), steps[-1])
             times = step.began, step.performed, last.performed
             causes.append(Cause(fault.kind, *times, fault.host, "", fault, step.line, last.began))
+        for fault in step.model.changes.passing[len(before.model.changes.passing) :]:
+            times = step.began, step.performed, step.performed
+            causes.append(Cause(fault.kind, *times, fault.host, "", fault, step.line, step.began))
     return [_until_repairable(e, causes) if e.what is Kind.FLUSHED else e for e in causes]
 
 

@@ -5,7 +5,7 @@ An excuse opens when its cause begins. Whatever has no row, such as a small dela
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Flag, auto
 from itertools import pairwise
 from math import inf
@@ -16,6 +16,12 @@ from tests.explore.model.state import CONTAINERS, DOCKER_CONTAINERS, OUTSIDE, Ki
 
 NEWS_S: Final = 4.0
 """The time in which a sound node learns of a change. The manual says usually one second."""
+RECEIPT_S: Final = 15.0
+"""How long a stopping task waits for a peer that is dead or hung."""
+JOIN_S: Final = 10.0
+"""How long a node's first sandbox on a network waits for such a peer."""
+TRUSTED_S: Final = 15.0
+"""How long peers keep the backends of a worker that has announced its restart."""
 APPLIED: Final = None
 """In place of seconds: until the check's `node wait` returns."""
 BEFOREHAND: Final = -inf
@@ -126,6 +132,10 @@ def to_host(cause: Cause, path: Path) -> bool:
     return cause.host == path.server.host != path.balancer
 
 
+def from_host(cause: Cause, path: Path) -> bool:
+    return over_link(cause, path) and not to_host(cause, path)
+
+
 def to_new_task(_cause: Cause, path: Path) -> bool:
     return path.server.created > -inf
 
@@ -177,6 +187,10 @@ def of_worker(cause: Cause) -> bool:
     return cause.fault.daemon == "worker"
 
 
+def is_announced(cause: Cause) -> bool:
+    return cause.fault.announced
+
+
 def is_lossy(cause: Cause) -> bool:
     """Report whether packets are lost, or delayed by more than a long-distance link does."""
     return cause.fault.loss > 0 or cause.fault.delay_s > 0.1
@@ -208,6 +222,10 @@ class Row:
     """True if the swarm must work around the cause, so that `after_s` counts from its start."""
     is_partial: bool = False
     """True if only the share of probes may fail that the fault's loss explains (`lossy_links.py`)."""
+    from_s: float = 0
+    """How long the cause is harmless. This is a timer of the product, which `Pace` does not scale."""
+    for_s: float = inf
+    """After how long the cause counts as ended, likewise."""
 
 
 _DEAD: Final = Harm.LOSS | Harm.HIDDEN
@@ -221,6 +239,7 @@ _DETECTION: Final = "cluster.md#worker-failure-detection"
 _FAILURES: Final = "concepts.md#failures"
 _FLUSHES: Final = "security.md#firewall-flushes"
 _PROBES: Final = "underlay-reference.md#probes"
+_RESTARTED: Final = "cluster.md#restart-a-worker"
 _RESTARTS: Final = "recovery.md#tasks-without-a-leader"
 _WAIT: Final = "cluster-reference.md#node-wait"
 
@@ -260,9 +279,16 @@ TABLE: Final = (
         shown_s=18),
     Row("resolver restarts", (Kind.RESTARTING,), Harm.DNS_WAITS, balanced_on_host, 2,
         "performance.md#availability"),
-    Row("worker away", _AWAY, Harm.FROZEN, balanced_on_host, 10, "cluster.md#restart-a-worker", of_worker),
-    Row("worker away", _AWAY, Harm.DEMOTED, over_link, 10, _BALANCING, of_worker),
-    Row("worker away", _AWAY, Harm.LAG, on_host, APPLIED, "cluster.md#restart-a-worker", of_worker),
+    # No row of an absence excuses a planned stop that had to wait for the worker (`Judge.has_receipt`).
+    Row("worker away", _AWAY, Harm.FROZEN, balanced_on_host, 10, _RESTARTED, of_worker),
+    Row("worker away", _AWAY, Harm.DEMOTED, from_host, 10, _BALANCING, of_worker),
+    Row("worker away", _AWAY, Harm.DEMOTED, to_host, 10, _BALANCING,
+        lambda cause: of_worker(cause) and not is_announced(cause)),
+    Row("worker trusted", (Kind.RESTARTING,), Harm.FROZEN, to_host, NEWS_S, _RESTARTED, is_announced,
+        for_s=TRUSTED_S),
+    Row("worker overdue", (Kind.RESTARTING,), Harm.DEMOTED, to_host, 10, _RESTARTED, is_announced,
+        from_s=TRUSTED_S),
+    Row("worker away", _AWAY, Harm.LAG, on_host, APPLIED, _RESTARTED, of_worker),
     Row("worker away", _AWAY, Harm.SILENCE, balanced_on_host, 0, _DETECTION, of_worker),
     Row("worker starved", (Change.STARVED,), Harm.DEMOTED, to_host, 2, _BALANCING),
     Row("manager away", (*_AWAY, Kind.OFF, Kind.CUT, Kind.IMPAIRED), Harm.LAG, to_new_task, APPLIED,
@@ -344,4 +370,9 @@ def opened_by(causes: Iterable[Cause], applied: float, pace: Pace) -> Iterator[E
     for row in TABLE:
         for cause in (each for each in causes if each.what in row.causes and row.when(each)):
             ended = min(cause.in_force if row.is_bypassed else cause.ended, applied)
-            yield Excuse(row, cause, applied if row.after_s is APPLIED else ended + pace.limit_s(row.after_s))
+            ended = min(ended, cause.in_force + row.for_s)
+            until = applied if row.after_s is APPLIED else ended + pace.limit_s(row.after_s)
+            if not row.from_s:
+                yield Excuse(row, cause, until)
+            elif cause.began + row.from_s < until:
+                yield Excuse(row, replace(cause, began=cause.began + row.from_s), until)

@@ -12,6 +12,7 @@ EXEMPTIONS: Final = {
     "model.history.may_be_down_from": "TCP's backoff may double a cut, so a short one may mark a node down.",
     "model.history._until_known": "A restarted task stays excused while its news may be late.",
     "model.history._consequences": "A node that may be down opens the rows of one that is.",
+    "model.history.is_awaited": "A task stops, or starts, without a worker that is away for too long.",
     "model.history.at_risk": "Without events, a node that may be down counts as down.",
     "model.history.may_silence_manager": "A stopped, stalled or cut-off manager may be marked down.",
     "model.judge.is_informed": "Managers that were away may miss a silent worker for one more heartbeat.",
@@ -22,7 +23,7 @@ EXEMPTIONS: Final = {
     "may pass (docs/policy.md).",
     "model.routes._before_first_egress_rule": "So may one on a single node, until a running task's first "
     "egress rule takes effect (docs/egress-policy.md).",
-    "model.judge._may_lack_client": "A node that is new on a network may not know the way back yet.",
+    "model.judge._may_lack_client": "After its wait, a node that is new on a network may lack the way back.",
     "model.judge._returned_to_docker": "Docker's name server answers its containers while a worker is away.",
     "model.judge._exchanged": "Docker containers that restart together may exchange their addresses.",
     "model.transitions._predecessors": "A repeated SYN may reach the next task at the same address.",

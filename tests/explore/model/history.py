@@ -10,7 +10,7 @@ from typing import Final
 
 from tests.explore.model import causes
 from tests.explore.model.causes import Cause, Change, Life, Step
-from tests.explore.model.excuses import Excuse, Harm, Pace, Path, hinders_manager, opened_by
+from tests.explore.model.excuses import NEWS_S, Excuse, Harm, Pace, Path, hinders_manager, opened_by
 from tests.explore.model.state import (
     ATTACHED,
     DOCKER_CONTAINERS,
@@ -43,6 +43,11 @@ _RECONNECTING: Final = (
 
 def pace_of(setup: Setup, load: float) -> Pace:
     return Pace(setup.slowness, max(load / _BEARABLE_LOAD - setup.slowness, 0))
+
+
+def tolerated_silence_s(setup: Setup) -> float:
+    """Return the silence that marks no worker down. The last heartbeat can precede it by one period."""
+    return 2 * setup.heartbeat_s - _RECONNECT_S * setup.slowness
 
 
 def process_on(host: str) -> Life:
@@ -223,8 +228,8 @@ class Round:
         """Return the first time at which the worker may be marked down, or infinity."""
         setup = self.model.setup
         silences = [e for e in self._silences(worker, setup.manager_hosts) if not self._is_waited_out(e)]
-        # The last heartbeat can precede a fault by one period. TCP's backoff doubles the time of a cut.
-        limit_s, since, until = 2 * setup.heartbeat_s - _RECONNECT_S * setup.slowness, -inf, -inf
+        # TCP's backoff doubles the time of a cut.
+        limit_s, since, until = tolerated_silence_s(setup), -inf, -inf
         for each in sorted(silences, key=lambda each: each.began):
             is_absence = each.what is Kind.OFF or (each.fault and each.fault.daemon)
             since = each.began if each.began > until + setup.heartbeat_s else since
@@ -232,6 +237,14 @@ class Round:
             if until - since > limit_s:
                 return since + limit_s
         return inf
+
+    def is_awaited(self, absence: Cause, wait_s: float, time: float) -> bool:
+        """Report whether a peer that waits this long for an absent worker cannot have given up by then."""
+        if self.models[0].outdated or not (absence.fault and absence.fault.daemon == "worker"):
+            return False
+        down_from = self.may_be_down_from(absence.host) if absence.host in self.down else inf
+        caught_up = absence.ended + self.pace.limit_s(NEWS_S)
+        return min(time, caught_up) < min(absence.began + wait_s, down_from)
 
     def unexcused_failures(self, failed: Sequence[Life]) -> list[Life]:
         """Return the failed tasks of each service that has more of them than crashes."""

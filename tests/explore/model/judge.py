@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from tests.explore.model.access import Verdict
 from tests.explore.model.causes import Change, Life
-from tests.explore.model.excuses import NEWS_S, Excuse, Harm, Pace, Path
+from tests.explore.model.excuses import BEFOREHAND, JOIN_S, NEWS_S, RECEIPT_S, Excuse, Harm, Pace, Path
 from tests.explore.model.history import Round, process_on
 from tests.explore.model.names import Answer, Lookup, has_failed
 from tests.explore.model.routes import Route, ToPort
@@ -47,6 +47,7 @@ class Judge:
         self._round = round_
         self._limit_s = round_.pace.limit_s
         self._on = cache(round_.excuses_on)
+        self.has_receipt = cache(self._has_receipt)
         self._lives_of, self.path = cache(round_.lives_of), cache(self._path)
         self._verdicts = cache(lambda route: [route.outcomes([each]).pop() for each in round_.models])
         self._bases = cache(lambda lookup: [lookup.basis(each) for each in round_.models])
@@ -101,7 +102,7 @@ class Judge:
         if verdicts == {Verdict.DENIED} and servers:  # a successor has the same rules
             known.update(each.id for each in self._round.lives_of(servers[0].owner))
         if answerer and answerer not in known:  # it may have an ended one's address
-            ended = [one for each in paths for one in self.open(Harm.RESET, each, result)]
+            ended = [one for each in paths for one in self._vacated(each, route, result)]
             return Ruling("" if ended else f"{answerer} answers", ended)
         if verdicts == {Verdict.DENIED}:
             return Ruling(f"denied, but {answerer} answers" if answerer else "")
@@ -116,24 +117,57 @@ class Judge:
     def _servers(self, owner: str, result: Result) -> list[Life]:
         return [each for each in self._lives_of(owner) if each.created <= result.finished]
 
+    def _vacated(self, path: Path, route: Route, result: Result) -> list[Excuse]:
+        """Return the ends after which another task may have the address. Balancers follow a planned one."""
+        ends = self.open(Harm.RESET, path, result)
+        is_withdrawn = route.service and self.has_receipt(path)
+        return [each for each in ends if not (is_withdrawn and each.cause.what is Change.END)]
+
+    def _has_receipt(self, path: Path) -> bool:
+        """Report whether the server has stopped as planned, and only after the balancer had withdrawn it."""
+        if path.server.gone == inf or self._round.models[0].outdated:
+            return False
+        is_planned = all(
+            each.row.avoided_s == BEFOREHAND for each in self._on(Harm.LOSS, path) if _ends(each)
+        )
+        return is_planned and self._awaits(path, RECEIPT_S, path.server.gone)
+
+    def _awaits(self, path: Path, wait_s: float, time: float) -> bool:
+        """Report whether news on the path was late only for workers that were still awaited by then."""
+        delays = (each.cause for each in self._on(Harm.LAG | Harm.FROZEN, path) if each.cause.began <= time)
+        return all(self._round.is_awaited(each, wait_s, time) for each in delays)
+
     def _balanced_loss(self, paths: Sequence[Path], result: Result) -> list[Excuse]:
         excuses, has_sure = [], any(self.is_sure(each, result) for each in paths)
+        if has_known := any(self.is_known(each, result) for each in paths):
+            withdrawn = [each for each in paths if self.has_receipt(each)]
+            excuses += [one for each in withdrawn for one in self._lost_before_withdrawal(each, result)]
+            paths = [each for each in paths if each not in withdrawn]
         if not has_sure:
             excuses += [one for each in paths for one in self.open(Harm.LOSS, each, result)]
             if all(hidden := [self.open(Harm.HIDDEN, each, result) for each in paths]):
                 excuses += [each[0] for each in hidden]
         for path in paths:
             excuses += self._unavoided(path, result)
-            # Late news of a start loses nothing beside a sure server.
-            if not has_sure or path.server.has_stopped_by(result.finished) or self._may_lack_client(path):
+            # Late news of a start loses nothing beside a known server.
+            if not has_known or path.server.has_stopped_by(result.finished) or self._may_lack_client(path):
                 excuses += self._late_news(path, result)
         return excuses
+
+    def _lost_before_withdrawal(self, path: Path, result: Result) -> list[Excuse]:
+        """Return the excuses of a server that the balancer had dropped before it stopped."""
+        losses = self.open(Harm.LOSS, path, result)
+        excuses = self._too_recent(losses, result) + [each for each in losses if not _ends(each)]
+        is_new = path.server.created > -inf
+        return excuses + self._late_news(path, result) * (is_new and self._may_lack_client(path))
 
     def _may_lack_client(self, path: Path) -> bool:
         """Report whether the server's node may be new on the network, and so not know the way back yet."""
         host, round_ = path.server.host, self._round
         if path.via or host == path.balancer:
             return host in round_.model.changes.emptied or host not in round_.models[0].with_keys()
+        if not round_.models[0].outdated and self._awaits(path, JOIN_S, path.server.serving):
+            return False
         return not any(
             e.host == host and path.overlay in e.addresses and round_.survived(e)
             for e in round_.before.endpoints
@@ -141,8 +175,11 @@ class Judge:
 
     def is_sure(self, path: Path, result: Result) -> bool:
         """Report whether the balancer must know the server, and rank it above a dead one."""
-        doubts = self.open(Harm.LOSS | Harm.HIDDEN | Harm.DEMOTED, path, result)
-        return not doubts and not self._late_news(path, result)
+        return self.is_known(path, result) and not self.open(Harm.DEMOTED, path, result)
+
+    def is_known(self, path: Path, result: Result) -> bool:
+        """Report whether the balancer must know the server, and so have no use for a withdrawn one."""
+        return not self.open(Harm.LOSS | Harm.HIDDEN, path, result) and not self._late_news(path, result)
 
     def _late_news(self, path: Path, result: Result) -> list[Excuse]:
         server = path.server
@@ -154,6 +191,9 @@ class Judge:
         losses = self.open(Harm.LOSS, path, result)
         if losses and self.open(Harm.FROZEN, path, result):
             return losses
+        return self._too_recent(losses, result)
+
+    def _too_recent(self, losses: Sequence[Excuse], result: Result) -> list[Excuse]:
         return [e for e in losses if result.sent <= e.cause.in_force + self._limit_s(e.row.avoided_s)]
 
     def _lookup(self, result: Result) -> Ruling:
@@ -240,6 +280,11 @@ class Judge:
             and result.finished < each.cause.ending
             for each in self.open(Harm.LOSS, path, result)
         )
+
+
+def _ends(loss: Excuse) -> bool:
+    """Report whether the loss is that of a process or a host, and not of a link or a start."""
+    return Harm.HIDDEN in loss.row.harm
 
 
 def is_informed(reading: Reading, round_: Round) -> bool:

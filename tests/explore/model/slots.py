@@ -165,7 +165,14 @@ def eviction_mistake(service: Service, run: Run) -> str:
     if service.replicas > 1 and not run.other_slots:
         return "started after the last serving task had ended"
     empty = service.replicas - run.other_slots
-    return f"started while {empty} slots were empty" if 0 < service.parallelism < empty else ""
+    return f"started while {empty} slots were empty" if 0 < moved_at_once(service) < empty else ""
+
+
+def moved_at_once(service: Service) -> int:
+    """Return how many of the service's tasks an eviction moves at once, or 0 for all."""
+    if service.stateful or not service.parallelism:
+        return service.parallelism
+    return max(service.parallelism, service.replicas // 4)
 
 
 def serves_throughout(service: Service, hosts: Sequence[str], leaving: str, *, moves: bool) -> bool:

@@ -367,6 +367,8 @@ class Changes:
     """The hosts that shut down in order, and whether the leader is sure to know that."""
     faults: set[Fault] = field(default_factory=set)
     """The faults at any time."""
+    passing: list[Fault] = field(default_factory=list)
+    """Those that began and ended within one line."""
     ports: set[PortKey] = field(default_factory=set)
     """The ports that were published at any time."""
     reached: set[tuple[str, str]] = field(default_factory=set)

@@ -94,22 +94,26 @@ class Choices:
             return self._judge.path(target, task)
         return Path(self._round.life(target.source), task, overlay=target.overlay)
 
-    def _steady(self, task: Life, result: Result) -> list[Life]:
+    def _steady(self, task: Life, result: Result, *, may_be_demoted: bool = False) -> list[Life]:
         """Return the service's other tasks that the client's node must know to be sound."""
         others = (e for e in self._round.lives_of(task.owner) if e is not task and e.created == -inf)
-        return [each for each in others if self._judge.is_sure(self._path(each, result), result)]
+        counts = self._judge.is_known if may_be_demoted else self._judge.is_sure
+        return [each for each in others if counts(self._path(each, result), result)]
 
     def _withdrawal_s(self, task: Life, result: Result) -> float:
         """Return for how long the task may be chosen after its stop signal."""
         path, round_ = self._path(task, result), self._round
         doubts = self._judge.open(Harm.LAG | Harm.FROZEN | Harm.LOSS, path, result)
+        is_withdrawn = isinstance(result.target, Route) and self._judge.has_receipt(path)
+        if is_withdrawn:
+            doubts = self._judge.open(Harm.LOSS, path, result)
         if any(each.cause.subject != task.id for each in doubts):
             return inf
         # A datagram may have the port of an earlier flow, which moves a moment later.
         is_new = isinstance(result.target, Lookup) or result.target.protocol == "tcp"
         is_direct = is_new and path.balancer == task.host
         limit_s = round_.pace.limit_s
-        if self._steady(task, result):
+        if self._steady(task, result, may_be_demoted=is_withdrawn):
             return limit_s(0.1) if is_direct else max(limit_s(BEFOREHAND), limit_s(0.25))
         # A node that knows no other task uses one whose replacement has started.
         others = (each for each in round_.lives_of(task.owner) if each is not task)
