@@ -108,6 +108,17 @@ def test_peer_that_the_managers_call_down_or_that_has_left_is_not_awaited(kernel
     assert wait_s(kernels, withdraw(kernels)) < AT_ONCE_S
 
 
+def test_wait_that_ends_because_the_peer_is_down_is_reported(kernels):
+    owner = kernels.cluster.nodes["n000"]
+    crash(kernels)
+    drain = withdraw(kernels)
+    kernels.cluster.run(5)
+    kernels.down = frozenset({"n001"})
+    kernels.wake(owner)
+    assert wait_s(kernels, drain) < 5 + AT_ONCE_S
+    assert ReceiptMissed("n001") in [event for _, event in owner.events]
+
+
 @pytest.mark.parametrize(("mark", "is_awaited"), [("web", True), ("db", False)])
 def test_peer_without_another_backend_of_the_service_is_awaited(kernels, mark, is_awaited):
     kernels.last_resorts["n001"] = frozenset({mark})

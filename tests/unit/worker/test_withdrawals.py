@@ -130,6 +130,16 @@ async def test_task_is_withdrawn_fully_when_its_siblings_leave_too(scene):
     assert (scene.published(), scene.gossip.wanted) == ((False, False), {NET: set()})
 
 
+async def test_removed_last_task_keeps_its_address_until_the_receipts(scene):
+    removed, scene.gossip.remote = task(NET, desired_state=types.TASK_STATE_REMOVE), ()
+    await started(scene)
+    scene.gossip.behind, scene.kernel.clients[TASK] = (PEER,), Clients.CURRENT
+    assert await scene.time_to_stop(removed) is None
+    assert (scene.published(), scene.gossip.wanted) == ((False, False), {NET: {(TASK, "")}})
+    scene.gossip.behind = ()
+    assert await scene.time_to_stop(removed) == 0.25
+
+
 async def test_superseded_task_awaits_receipts_once_its_replacement_is_known(scene):
     leaving, scene.gossip.remote = task(NET, superseded=True, **STOP), ()
     await started(scene)

@@ -51,7 +51,7 @@ def test_stopping_task_names_the_nodes_that_it_waits_for(count, who):
     hints, waiting = Hints(state), status("t1")
     waiting.awaited_nodes.extend(each.meta.id for each in nodes)
     hints.update("node-w9", [waiting])
-    assert hints.of(stopping) == f"waits for {who} to stop sending it new connections"
+    assert hints.of(stopping) == f"waiting for {who} to stop sending new connections"
 
 
 async def test_hints_change_without_a_commit() -> None:

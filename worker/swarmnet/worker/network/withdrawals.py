@@ -5,8 +5,8 @@
     grace      it has clients that a receipt does not cover: open connections, UDP, or cached DNS answers
     over       it may stop
 
-A service's last task awaits no receipt, which would only prolong the outage. A slow peer then still sends to
-its address on this node, so a task of another service waits for the receipts before it starts there.
+A service's last task awaits no receipt if it is being replaced, which would only prolong the outage. A slow
+peer then still sends to its address here, so another service's task awaits them before it starts at it.
 """
 
 import asyncio
@@ -47,11 +47,11 @@ class _Plan(NamedTuple):
     """What a withdrawn sandbox waits for. Its drain begins again when this changes."""
 
     receipts: tuple[tuple[str, Withdrawal], ...]
-    """The withdrawal to confirm on each network on which another task can take its clients."""
+    """The withdrawals to confirm, each with its network's id."""
     is_leaving: bool
     is_superseded: bool
-    lacks_successor: bool
-    """On one of its networks, this node knows no such task."""
+    successors: tuple[bool, ...]
+    """Whether this node knows another task that can take its clients, for each of its networks."""
 
 
 @dataclass(slots=True)
@@ -126,7 +126,7 @@ class Withdrawals:
             drain.confirmed_at = asyncio.get_running_loop().time()  # a slow pass must not shorten it
             drain.stage, drain.next_at = _Stage.SETTLING, drain.confirmed_at + SETTLE_S
         elif drain.stage is _Stage.SETTLING and now >= drain.next_at:
-            clients = await self._clients_of(sandbox, groups) if drain.plan.receipts else Clients.NONE
+            clients = await self._clients_of(sandbox, groups) if any(drain.plan.successors) else Clients.NONE
             drain.stage = _Stage.GRACE
             drain.next_at = drain.confirmed_at + _grace_s(drain.plan, clients, has_receipts=has_receipts)
         if drain.stage is _Stage.GRACE and now >= drain.next_at:
@@ -204,20 +204,24 @@ def _plans(sandboxes: Sequence[Sandbox], groups: Groups) -> dict[str, _Plan]:
 
 
 def _plan(sandbox: Sandbox, groups: Groups, staying: Collection[str]) -> _Plan:
-    mark, receipts = service_mark(sandbox.id), []
-    joined = [] if sandbox.is_mesh else _networks_of(sandbox, groups)
-    for id_ in joined:
-        if groups[id_].has_serving(mark):
+    mark, receipts, successors = service_mark(sandbox.id), [], []
+    # During a shutdown, the service's other tasks on this host take its clients although they do not serve.
+    has_local_successor = mark in staying and not sandbox.superseded
+    for id_ in [] if sandbox.is_mesh else _networks_of(sandbox, groups):
+        has_serving = groups[id_].has_serving(mark)
+        successors.append(has_serving or has_local_successor)
+        if has_serving:
             receipts.append((id_, Withdrawal(sandbox.id, mark)))
-        elif mark in staying and not sandbox.superseded:  # a last resort on this host takes its clients
+        elif has_local_successor or sandbox.removed:
             receipts.append((id_, Withdrawal(sandbox.id)))
-    return _Plan(tuple(receipts), sandbox.leaving, sandbox.superseded, not 0 < len(receipts) == len(joined))
+    return _Plan(tuple(receipts), sandbox.leaving, sandbox.superseded, tuple(successors))
 
 
 def _grace_s(plan: _Plan, clients: Clients, *, has_receipts: bool) -> float:
     """Return for how long after the receipts a task keeps running, if that is more than SETTLE_S."""
     if not has_receipts:  # Feature.RECEIPTS: the grace also stands in for them
         clients = Clients.CURRENT if plan.is_superseded or clients is Clients.FORMER else clients
-    if plan.is_superseded and (plan.lacks_successor or clients is Clients.CURRENT):
+    lacks_successor = not plan.successors or not all(plan.successors)
+    if plan.is_superseded and (lacks_successor or clients is Clients.CURRENT):
         return SUPERSEDED_GRACE_S
     return GRACE_S if clients is Clients.CURRENT else 0.0
