@@ -88,7 +88,8 @@ class Restart(_Fault):
 
     def expect(self, model: Model, host: str, how: str) -> None:
         require(how in ("stop", "kill"))
-        has_session = not model.changes.faults and host not in model.changes.rejoined
+        changes = model.changes
+        has_session = not (changes.faults or changes.rotating_root or host in changes.rejoined)
         _add_daemon_fault(
             model, Fault(Kind.RESTARTING, host, "worker", announced=how == "stop" and has_session)
         )

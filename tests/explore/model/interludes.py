@@ -27,7 +27,9 @@ class Interlude(NamedTuple):
     def expect(self, model: Model) -> None:
         require(self.host in model.setup.workers and self.seconds <= longest_s(model.setup))
         require(self.kind is Kind.PAUSED or (self.host, "worker") not in model.setup.spared)
-        fault = Fault(self.kind, self.host, "worker", announced=self.kind is Kind.RESTARTING)
+        # After a delay, the work may have shut the leader down. A new root ends the worker's session.
+        has_session = not (self.delay_s or model.changes.rotating_root)
+        fault = Fault(self.kind, self.host, "worker", announced=self.kind is Kind.RESTARTING and has_session)
         model.changes.passing.append(fault)
         model.changes.faults.add(fault)
         model.changes.faulty.add(self.host)
